@@ -84,6 +84,7 @@ from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import load_or_make, remember
 from meshinfer.transport.origin_channel import open_origin_channel
 from meshinfer.transport.probe_channel import ProbeListener
+from meshinfer.transport.router import Router
 from meshinfer.transport.shared_port import SharedPort
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.messages import ChannelOffer, HubModel, ModelInfo
@@ -92,8 +93,8 @@ SWITCH_SECONDS = 0.0005
 """How long another thread may keep the GIL while the event loop waits for it. The loop needs the lock again
 after each system call. With Python's 5 ms, a thread that parses a long request delays every step of the loop by 20 to 40 ms.
 """
-DIAL_SECONDS = 3.0
-"""Time limit for opening a channel to a runner: TCP connection and TLS handshake on the slowest usable link."""
+DIAL_SECONDS = 4.5
+"""Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
 log = logging.getLogger("meshinfer.agent")  # also as `__main__`
 
 MODELS_ON_CARD = 64
@@ -208,7 +209,8 @@ async def run_agent(
         shared_port.open(probes.certificate_der, partial(trio.to_thread.run_sync, probes.take))
         pieces, right_of_way = PieceProcess(settings.channel_host), RightOfWay()
         shared_port.open(pieces.certificate_der, partial(trio.to_thread.run_sync, pieces.take))
-        mesh = Mesh(transport, own_card, mesh_settings, random.Random(), probes=probes)  # noqa: S311 - spreads retries
+        router = Router(transport, shared_port, membership.key)
+        mesh = Mesh(transport, own_card, mesh_settings, random.Random(), probes, router)  # noqa: S311 - spreads retries
         join_code = membership.code.reveal() if membership.code else None
         serving, backend, files, spreading = _make_serving(
             settings,
@@ -419,7 +421,9 @@ def _make_serving(
         return mesh.topology().called(node_id)
 
     cards = ModelCards(transport, mesh.call, mesh.topology, store.info, settings.call_timeout_seconds, part_info)
-    exchange = PieceExchange(store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way, called)
+    exchange = PieceExchange(
+        store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way, called, mesh.with_route
+    )
     files = ModelFiles(store, TextCache(settings.home / "text"), cards, transport, mesh.call, exchange, transfers)
     certificate = make_certificate()
 
@@ -442,6 +446,8 @@ def _make_serving(
         block_store=blocks,
         transfer_process=pieces,
         mesh_id=mesh_id,
+        with_route=mesh.with_route,
+        was_away=mesh.was_away,
     )
     serving = Serving.of(this_node)
 

@@ -50,7 +50,8 @@ class Heard:
         return (
             self.card.substance == other.card.substance
             and self.suspects == other.suspects
-            and [link.target for link in self.links] == [link.target for link in other.links]
+            and [(link.target, link.relay) for link in self.links]
+            == [(link.target, link.relay) for link in other.links]
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -15,6 +15,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.mesh.change_signal import ChangeSignal, Watch
 from meshinfer.mesh.dial_plan import Dial, DialPlan
 from meshinfer.mesh.neighbours import Wanted
+from meshinfer.mesh.routes import Routes
 from meshinfer.transport.base import Transport
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,10 @@ class Connector:
         *,
         wanted: Callable[[], Wanted],
         on_unreachable: Callable[[NodeId], None],
+        routes: Routes | None = None,
     ) -> None:
+        self._routes = routes
+        self._direct_peers = routes.direct_peers if routes else transport.peers
         self._transport, self.plan = transport, plan
         self._wanted, self._on_unreachable = wanted, on_unreachable
         self._changes = ChangeSignal()
@@ -64,7 +68,8 @@ class Connector:
     async def _keep_connected(self, nursery: trio.Nursery, watch: Watch) -> None:
         while True:
             now = trio.current_time()
-            wanted, connected = self._wanted(), self._transport.peers()
+            wanted, connected = self._wanted(), self._direct_peers()
+            self._want_relays(node for node in (*wanted.neighbours, *wanted.strangers) if node not in connected)
             for dial in self.plan.due(wanted, connected, now):
                 nursery.start_soon(self._dial, dial, name=f"dial {dial.node or dial.addresses[0]}")
             with trio.move_on_at(self.plan.next_wakeup(wanted, connected, now)):
@@ -76,17 +81,18 @@ class Connector:
 
     def redial(self, node: NodeId) -> None:
         """The connection to `node` was lost: try all its addresses now, even if it is not a wanted neighbour."""
+        self._want_relays((node,))
         dial = self.plan.redial(node)
         if dial is not None and self._nursery is not None:
             self._nursery.start_soon(self._dial, dial, name=f"redial {node}")
 
     async def connect(self, node: NodeId) -> None:
-        """Try all addresses of `node`, each with a timeout, or wait for the attempt that is already running."""
+        """Dial `node`, and wait until it is connected or no address and no relay is left to try. The caller sets the deadline."""
         watch = self._changes.watch()
-        dial = self.plan.redial(node)
-        if dial is not None:
-            await self._dial(dial)
-        while self.plan.is_busy(node):
+        self.redial(node)
+        while node not in self._transport.peers() and (
+            self.plan.is_busy(node) or (self._routes and self._routes.relays(node))
+        ):
             await watch.changed()
 
     async def seek(self, node: NodeId) -> None:
@@ -103,13 +109,18 @@ class Connector:
     def statistics(self) -> ConnectorStatistics:
         return ConnectorStatistics(self._dials, self._dials_failed, self._limit.borrowed_tokens)
 
+    def _want_relays(self, nodes: Iterable[NodeId]) -> None:
+        if self._routes:
+            for node in nodes:
+                self._routes.want(node)
+
     async def _dial(self, dial: Dial) -> None:
         reached = False
         try:
             async with self._limit:
                 for address in dial.addresses:
                     # The node may have connected to us in the meantime.
-                    reached = dial.node in self._transport.peers() or await self._dial_address(
+                    reached = dial.node in self._direct_peers() or await self._dial_address(
                         address, dial.node, named=dial.node is None
                     )
                     if reached:

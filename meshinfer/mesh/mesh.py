@@ -15,6 +15,7 @@ stall.
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -66,6 +67,7 @@ from meshinfer.mesh.membership_events import (
 from meshinfer.mesh.neighbours import Wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import Pinger, PingerStatistics
+from meshinfer.mesh.routes import Routes, Routing
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
 from meshinfer.system.local_network import REFUSED, inbound_cause
 from meshinfer.topology.card import NodeCard, SeatState
@@ -73,6 +75,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.transport.addresses import format_address, parse_address, port_of
 from meshinfer.transport.base import GossipReceived, KeyCopied, PeerConnected, PeerDisconnected, Transport
+from meshinfer.wire.messages import ChannelOffer
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +90,8 @@ _STATE_TEXTS: Mapping[MemberState, str] = {
 
 CONNECT_SECONDS = 3.0
 """Time to connect before a call: enough for one dead address and then the right one."""
+RETURN_SECONDS = 6.0
+"""The longest that a dial waits for an answer."""
 HOUSEKEEPING_SECONDS = 1.0
 """Interval for everything that only depends on time: announcements that expire, verdicts that age."""
 MAX_VERSIONS_TOLD = 16
@@ -150,6 +155,7 @@ class Mesh:
         settings: MeshSettings,
         rng: random.Random,
         probes: ProbeChannels | None = None,
+        router: Routing | None = None,
     ) -> None:
         """
         Args:
@@ -158,6 +164,7 @@ class Mesh:
             settings: see `MeshSettings`.
             rng: jitter for retries, and the choice of nodes to ask.
             probes: channels for link measurements beyond pings; None disables those.
+            router: dials back and relays; None disables that.
 
         Raises:
             BadInput: a seed is not a valid address.
@@ -166,6 +173,8 @@ class Mesh:
             parse_address(seed)
         self._transport, self._own_card, self._settings = transport, own_card, settings
         self._own = transport.node_id
+        if router:
+            own_card.update(routes=True)
         self._membership = Membership()
         self._driver = MembershipDriver(self._membership, self._perform)
         self._view = View(sign(own_card.card, (), transport.sign))
@@ -184,15 +193,18 @@ class Mesh:
         self._indirect = IndirectProbes(transport, self._relays_for, self._driver.tell, rng)
         self._address_book = AddressBook(settings.home / FILE_NAME)
         plan = DialPlan(self._own, transport.addresses, rng, settings.seeds)
+        self._routes = Routes(transport, router, self._view, plan.proven)
         self._connector = Connector(
             transport,
             plan,
             wanted=self._wanted_nodes,
             on_unreachable=self._on_unreachable,
+            routes=self._routes,
         )
         self._dial_plan = plan
         self._topology = LiveTopology(self._view, self._membership, own_card, self._connector.reconsider)
         self._key_copies = KeyCopies(own_card, settings.home, transport.addresses, self._connector.try_once)
+        self._returned_at: dict[NodeId, float] = {}
         self._other_versions: set[str] = set()
         """Builds of other nodes that were reported to the user."""
         self._inbound_advice: dict[NodeId, str] = {}
@@ -238,6 +250,10 @@ class Mesh:
     def is_resuming(self) -> bool:
         """True while this node is resuming: others may have declared it dead, and it may not know yet what they did."""
         return self._driver.is_resuming()
+
+    def was_away(self, node: NodeId) -> bool:
+        """Whether `node` or this one has returned so recently that a dial which fails now may have begun before."""
+        return self.is_resuming() or trio.current_time() < self._returned_at.get(node, -math.inf) + RETURN_SECONDS
 
     def blame(self, node: NodeId) -> None:
         """The data path has lost `node`: a channel to it broke, or its step was late. It is pinged at once."""
@@ -290,6 +306,10 @@ class Mesh:
         chosen = self._link_prober.best_host(peer) if self._link_prober else None
         return chosen or self._transport.peer_host(peer)
 
+    def with_route(self, peer: NodeId, offer: ChannelOffer) -> ChannelOffer:
+        """An offer of `peer` whose dialler gets past firewalls (`transport.router`)."""
+        return self._routes.with_route(peer, offer)
+
     def frame_arrived(self, peer: NodeId, byte_count: int, seconds: float) -> None:
         """A runner here received a large frame from `peer`: `byte_count` bytes of it took `seconds`."""
         if self._link_prober:
@@ -311,6 +331,7 @@ class Mesh:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._pinger.run, name="prober")
                 await nursery.start(self._gossip.run, name="gossip")
+                await nursery.start(self._routes.run, name="routes")
                 await nursery.start(self._connector.run, name="connector")
                 await nursery.start(self._indirect.run, name="indirect probes")
                 await self._gossip.publish()  # a node that connects first should pull a card with addresses
@@ -355,6 +376,7 @@ class Mesh:
                 case PeerConnected(peer):
                     if peer in self._inbound_advice:  # its record outlives it, and its card has its own warning
                         self._inbound_advice[peer] = ""
+                    self._routes.connected(peer)
                     self._driver.tell(Connected(peer))
                     self._pinger.start(peer)
                     self._gossip.pull_soon(peer)
@@ -474,6 +496,8 @@ class Mesh:
                 is_minor = old is None or new == "suspect" or (old, new) == ("suspect", "alive")
                 level = logging.DEBUG if is_minor else logging.INFO
                 log.log(level, "%s %s: %s", self._view.called(node), _STATE_TEXTS[new], cause)
+                if old and new == "alive":
+                    self._returned_at[node] = trio.current_time()
                 if new in ("dead", "distant", "left"):
                     self._pinger.forget(node)
                 self._gossip.announce_soon(urgent=True)
@@ -528,6 +552,7 @@ class Mesh:
         # A link over which only others reach the neighbour is left out, long before the neighbour is given up: plans
         # must not use it.
         links = self._pinger.links(self._own, self._membership.reached(), trio.current_time())
+        links = self._routes.with_relays(links)
         return self._link_prober.with_figures(links) if self._link_prober else links
 
     def _make_link_prober(self, probes: ProbeChannels, rng: random.Random) -> LinkProber:
@@ -542,6 +567,7 @@ class Mesh:
             on_drift=self._gossip.drifted,
             bytes_per_hour=self._settings.probe_bytes_per_hour,
             rng=rng,
+            routes=self._routes,
         )
 
     def _wanted_nodes(self) -> Wanted:

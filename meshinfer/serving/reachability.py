@@ -41,8 +41,8 @@ def allow_runners(platform: str) -> str:
 
 
 def report_unanswered_dial(this_node: ThisNode, node: NodeId) -> None:
-    """A runner of `node` did not answer a dial: if its agent responds, mark the path as blocked."""
-    if node in within_reach(this_node) - {this_node.node_id}:
+    """A runner of `node` did not answer a dial: if its agent has responded all the while, mark the path as blocked."""
+    if node in within_reach(this_node) - {this_node.node_id} and not this_node.was_away(node):
         log.warning(
             "%s: the agent is reachable, its runner is not. %s",
             this_node.called(node),

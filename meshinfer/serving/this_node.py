@@ -113,6 +113,10 @@ class ThisNode:
     transfer_process: PieceProcess | None = None
     """Carries blocks over direct channels. None: they come in control messages."""
     mesh_id: str = ""
+    with_route: Callable[[NodeId, ChannelOffer], ChannelOffer] = lambda _peer, offer: offer
+    """`Mesh.with_route`."""
+    was_away: Callable[[NodeId], bool] = lambda _node: False
+    """`Mesh.was_away`."""
 
     async def seat_path(
         self,

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import secrets
 import select
 import socket
 import struct
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+import tempfile
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, suppress
 
 if sys.platform == "win32":
     from meshinfer.system.windows import sockets as windows
@@ -56,6 +58,36 @@ def listen(host: str, port: int, backlog: int | None = None, *, dual_stack: bool
     if sys.platform == "win32":
         return windows.listen(family, address, dual_stack)
     return socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=dual_stack)
+
+
+@contextmanager
+def listen_locally() -> Generator[tuple[socket.socket, str]]:
+    """A listener whose connections can pass sockets between processes, and its address. Other users may connect too."""
+    with ExitStack() as stack:
+        if sys.platform == "win32":
+            listener = stack.enter_context(listen("127.0.0.1", 0))
+            address = str(listener.getsockname()[1])
+        else:
+            if sys.platform == "linux":
+                address = f"\0meshinfer-{secrets.token_hex(8)}"  # abstract: it needs no disk, and leaves no file
+            else:  # not in TMPDIR, because the path may have only 103 bytes
+                address = f"{stack.enter_context(tempfile.TemporaryDirectory(prefix='meshinfer-', dir='/tmp'))}/socket"
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(address)
+            listener.listen()
+        yield listener, address
+
+
+def connect_locally(address: str, timeout_seconds: float) -> socket.socket:
+    """Connect to an address of `listen_locally`. The timeout also applies to later calls."""
+    if sys.platform == "win32":
+        return socket.create_connection(("127.0.0.1", int(address)), timeout_seconds)
+    with ExitStack() as on_error:
+        connection = on_error.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(timeout_seconds)
+        connection.connect(address)
+        on_error.pop_all()
+    return connection
 
 
 def reset_on_close(set_option: Callable[[int, int, bytes], None]) -> None:

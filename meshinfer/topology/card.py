@@ -288,6 +288,8 @@ class NodeCard:
     """Its runners can be stages of sessions with images. Earlier releases cannot."""
     runs_embedders: bool = field(default=False, kw_only=True)
     """It can store, run and plan embedding models and rerankers. Earlier releases cannot."""
+    routes: bool = field(default=False, kw_only=True)
+    """It dials back, relays and accepts relayed connections (`transport.router`). Earlier releases do not."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -179,6 +179,7 @@ class Topology:
             "estimated": link.estimated,
             "degraded": link.degraded,
             "blocked": (link.source, link.target) in self.blocked,
+            "relay": link.relay,
         }
 
 

@@ -54,6 +54,8 @@ class Link:
     """The pair was not measured: the values come from the nodes' coordinates and their bandwidth to other nodes."""
     degraded: bool = False
     """The link has been at less than half of its best quality for a minute or more."""
+    relay: WireNodeId | None = None
+    """The member that relays this link's channels. The measurements are those of the whole path."""
 
     @property
     def latency_seconds(self) -> float:

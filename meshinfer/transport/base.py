@@ -94,7 +94,7 @@ class Transport(Protocol):
         ...
 
     def peer_host(self, peer: NodeId) -> str | None:
-        """The remote IP address of the connection to `peer`, which is known to work; None if not connected."""
+        """The remote IP address of the connection to `peer`, which is known to work; None if there is no direct one."""
         ...
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

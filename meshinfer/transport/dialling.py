@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import errno
+import os
+import socket
 from collections.abc import Iterator, Sequence
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
+from meshinfer.system.processes import MessageSocket
+from meshinfer.system.sockets import connect_locally
+from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ChannelOffer
+from meshinfer.wire.routes import MAX_ROUTE_BYTES, RouteReply, RouteRequest, RouteTicket
 
 CONNECT_SECONDS = 1.5
 """Time limit for a TCP connection to one address, so that a dead address leaves time for the next one."""
@@ -19,6 +25,8 @@ time before a dial reports `Unanswered`. A firewall that lets nothing in drops p
 clients wait longer in that case."""
 LOADING_ANSWER_SECONDS = 6.0
 """The handshake limit for a runner that is loading layers: it may be silent for 5.25 s before its own agent declares it dead."""
+ROUTE_SECONDS = 3.5
+"""Time limit for an agent's search for a route (`transport.router`). A relay starts after 1.5 s and takes up to 11 round trips."""
 
 _UNANSWERED = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH})
 """ENETUNREACH is not among them: this machine's own kernel reports it while Wi-Fi has no address."""
@@ -31,6 +39,35 @@ class Unanswered(PeerLost):
 def place(host: str, offer: ChannelOffer) -> str:
     """Where a process was dialled, for errors: at its own port, and if that did not answer, at its agent's."""
     return f"{host} port {offer.port}{f' or {offer.shared_port}' if offer.shared_port else ''}"
+
+
+def hosts_to_dial(offer: ChannelOffer) -> tuple[str, ...]:
+    """The hosts that a process dials itself. With a ticket, its agent tries the others."""
+    return offer.hosts[:1] if offer.ticket else offer.hosts
+
+
+def tries_own_port(offer: ChannelOffer) -> bool:
+    """Whether to try the process's own port for `OWN_PORT_SECONDS`, before that of its agent."""
+    return not offer.ticket.skips_own_port if offer.ticket else bool(offer.shared_port)
+
+
+def connect_by_agent(ticket: RouteTicket, host: str, *, timed_out: bool) -> socket.socket | None:
+    """A connection to the port of the ticket's node, from this node's agent. None if the agent does not reply. Blocks.
+
+    Raises:
+        Unanswered: the agents are connected, but no route works.
+        PeerLost: the node is away.
+    """
+    try:
+        with connect_locally(ticket.address, ROUTE_SECONDS + ANSWER_SECONDS) as end:
+            agent = MessageSocket(end, MAX_ROUTE_BYTES)
+            agent.send_bytes(encode(RouteRequest(ticket, host, os.getpid(), timed_out)))
+            reply = decode(RouteReply, agent.recv_bytes())
+    except (OSError, EOFError):
+        return None
+    if reply.failure:
+        raise (Unanswered if reply.is_unanswered else PeerLost)(reply.failure)
+    return agent.take_connection()
 
 
 def retry_pauses() -> Iterator[float]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ssl
+from functools import partial
 
 import trio
 
@@ -18,11 +19,14 @@ from meshinfer.transport.dialling import (
     CONNECT_SECONDS,
     OWN_PORT_SECONDS,
     Unanswered,
+    connect_by_agent,
+    hosts_to_dial,
     is_unanswered,
     most_telling,
     of_a_dial,
     place,
     retry_pauses,
+    tries_own_port,
 )
 from meshinfer.transport.tls import WELCOME, keep_alive
 from meshinfer.wire.frames import Frame, FrameKind, FrameReader, encode_frame
@@ -114,7 +118,7 @@ async def open_origin_channel(
     with trio.move_on_after(timeout_seconds):
         for pause in retry_pauses():
             attempts: list[MeshinferError] = []
-            for host in offer.hosts:
+            for host in hosts_to_dial(offer):
                 failures = attempts or failures  # the timeout may end this round early
                 try:
                     plain = await _connect(host, offer)
@@ -136,9 +140,14 @@ async def open_origin_channel(
 
 async def _connect(host: str, offer: ChannelOffer) -> trio.SocketStream:
     """Connect to the runner's own port, or through its agent's port if a firewall blocks that."""
-    if offer.shared_port:
-        with contextlib.suppress(OSError), trio.move_on_after(OWN_PORT_SECONDS):
+    own_port = trio.move_on_after(OWN_PORT_SECONDS)
+    if tries_own_port(offer):
+        with contextlib.suppress(OSError), own_port:
             return await trio.open_tcp_stream(host, offer.port)
+    if offer.ticket:
+        ask = partial(connect_by_agent, offer.ticket, host, timed_out=own_port.cancelled_caught)
+        if routed := await trio.to_thread.run_sync(ask, abandon_on_cancel=True):
+            return trio.SocketStream(trio.socket.from_stdlib_socket(routed))
     with trio.fail_after(CONNECT_SECONDS):
         return await trio.open_tcp_stream(host, offer.shared_port or offer.port)
 

@@ -8,23 +8,34 @@ consuming a byte, and passes the whole socket on:
 
 So the agent still handles no activation, and the two ends do the same handshake as on the other port. Connections of
 libp2p begin with another byte.
+
+A connection of `transport.router` begins with a *greeting*: the first half of a token, which the acceptor answers with the second.
+After the node's own token, the connection goes on like a new one. After a one-time token, it belongs to whoever expects it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hmac
 import socket
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 
 import trio
 
-from meshinfer.base.errors import Refused
+from meshinfer.base.errors import PeerLost, Refused
+from meshinfer.base.ids import NodeId
 from meshinfer.transport.certificates import server_name
+from meshinfer.transport.dialling import ANSWER_SECONDS
 
 Take = Callable[[socket.socket], Awaitable[None]]
 """Takes over a connection. The callee owns the socket."""
 
+TOKEN_BYTES = 32
+_HALF = TOKEN_BYTES // 2
+_GREETS = b"\x00"
+_GREETING = struct.Struct(f">c{_HALF}s64s")
+"""`_GREETS`, half a token, and the id of the node that relays the connection, if any."""
 _TLS_HANDSHAKE, _CLIENT_HELLO, _SERVER_NAME = 0x16, 1, 0
 _LONGEST_HELLO = 8 * 1024
 """Python's TLS hellos have 0.3 KB, or 1.8 KB with post-quantum keys."""
@@ -37,6 +48,9 @@ class SharedPort:
 
     def __init__(self) -> None:
         self._takers: dict[str, Take] = {}
+        self._expected: dict[bytes, tuple[bytes, trio.MemorySendChannel[trio.SocketStream]]] = {}
+        """By the first half of a one-time token: its second half, and who waits for the connection."""
+        self.own_token = b""
 
     def open(self, certificate_der: bytes, take: Take) -> None:
         """From now on, `take` gets the connections for the process with this certificate."""
@@ -44,6 +58,43 @@ class SharedPort:
 
     def close(self, certificate_der: bytes) -> None:
         self._takers.pop(server_name(certificate_der), None)
+
+    @contextlib.contextmanager
+    def expecting(self, token: bytes) -> Generator[trio.MemoryReceiveChannel[trio.SocketStream]]:
+        """Inside this context, the first connection that greets with `token` arrives on the channel."""
+        send, arrival = trio.open_memory_channel[trio.SocketStream](1)
+        self._expected[token[:_HALF]] = token[_HALF:], send
+        try:
+            yield arrival
+        finally:
+            self._expected.pop(token[:_HALF], None)
+            with arrival, contextlib.suppress(trio.WouldBlock):
+                arrival.receive_nowait().socket.close()
+
+    async def answer_greetings(self, stream: trio.SocketStream) -> tuple[bool, NodeId | None]:
+        """Answer the greetings with which a connection begins. The caller sets the deadline.
+
+        Returns:
+            Whether the caller only has to close its socket, and the node that relays the connection.
+
+        Raises:
+            Refused: the token is unknown.
+        """
+        relay, is_greeted = None, False
+        while (first := await stream.socket.recv(1, socket.MSG_PEEK)) == _GREETS:
+            _, half, named = _GREETING.unpack(await _receive(stream, _GREETING.size))
+            if half in self._expected:
+                answer, waiting = self._expected.pop(half)
+                await stream.send_all(answer)
+                if waiting.statistics().open_receive_channels:
+                    waiting.send_nowait(trio.SocketStream(stream.socket.dup()))
+                return True, None
+            if not hmac.compare_digest(half, self.own_token[:_HALF]):
+                raise Refused("unknown token")
+            await stream.send_all(self.own_token[_HALF:])
+            named = named.rstrip(b"\0")
+            relay, is_greeted = NodeId(named.decode()) if named.isalnum() else None, True
+        return is_greeted and not first, relay  # closed after its greeting: another route was faster
 
     async def pass_on(self, connection: trio.socket.SocketType) -> bool:
         """Pass on a connection that begins with a TLS hello.
@@ -61,8 +112,36 @@ class SharedPort:
             raise Refused(f"no process {name!r} here")
         # A copy for the other process: the caller closes this one, which does not end the connection.
         with contextlib.suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            await self._takers[name](socket.fromfd(connection.fileno(), connection.family, connection.type))
+            await self._takers[name](duplicate(connection))
         return True
+
+
+def duplicate(connection: trio.socket.SocketType) -> socket.socket:
+    """A copy of the socket that can be passed to a thread or a process."""
+    return socket.fromfd(connection.fileno(), connection.family, connection.type)
+
+
+async def greet(stream: trio.SocketStream, token: bytes, relay: str = "") -> None:
+    """Greet an agent's port. Closes `stream` and raises PeerLost unless the other end knows `token`."""
+    is_answered = False
+    try:
+        with trio.move_on_after(ANSWER_SECONDS), contextlib.suppress(trio.BrokenResourceError, PeerLost):
+            await stream.send_all(_GREETING.pack(_GREETS, token[:_HALF], relay.encode()))
+            is_answered = hmac.compare_digest(await _receive(stream, _HALF), token[_HALF:])
+    finally:
+        if not is_answered:
+            stream.socket.close()
+    if not is_answered:
+        raise PeerLost("the greeting was not answered")
+
+
+async def _receive(stream: trio.SocketStream, count: int) -> bytes:
+    data = b""
+    while len(data) < count:
+        if not (more := await stream.receive_some(count - len(data))):
+            raise PeerLost("the connection was closed during a greeting")
+        data += more
+    return data
 
 
 async def _name_asked_for(connection: trio.socket.SocketType) -> str | None:

@@ -42,11 +42,14 @@ from meshinfer.transport.dialling import (
     LOADING_ANSWER_SECONDS,
     OWN_PORT_SECONDS,
     Unanswered,
+    connect_by_agent,
+    hosts_to_dial,
     is_unanswered,
     most_telling,
     of_a_dial,
     place,
     retry_pauses,
+    tries_own_port,
 )
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.runner_control import ExpectChannel
@@ -213,7 +216,7 @@ def dial(offer: ChannelOffer, own: Certificate, timeout_seconds: float) -> Secur
     context = client_context(own, offer.certificate_der)
     for pause in retry_pauses():
         failures: list[MeshinferError] = []
-        for host in offer.hosts:
+        for host in hosts_to_dial(offer):
             try:
                 return _open_at(host, context, offer, max(0.1, deadline - time.monotonic()))
             except (PeerLost, Refused) as error:
@@ -239,9 +242,14 @@ def _open_at(host: str, context: ssl.SSLContext, offer: ChannelOffer, timeout_se
 
 def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> socket.socket:
     """Connect to the process's own port, or through its agent's port if a firewall blocks that."""
-    if offer.shared_port:
-        with contextlib.suppress(OSError):
+    timed_out = False
+    if tries_own_port(offer):
+        try:
             return socket.create_connection((host, offer.port), min(timeout_seconds, OWN_PORT_SECONDS))
+        except OSError as error:
+            timed_out = isinstance(error, TimeoutError)
+    if offer.ticket and (routed := connect_by_agent(offer.ticket, host, timed_out=timed_out)):
+        return routed
     return socket.create_connection((host, offer.shared_port or offer.port), min(timeout_seconds, CONNECT_SECONDS))
 
 

@@ -20,6 +20,7 @@ from meshinfer.topology.card import Count, Epoch, NodeCard
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import ChannelRole
+from meshinfer.wire.routes import RouteTicket
 
 Seconds = Annotated[float, between(0, 86400)]
 
@@ -259,6 +260,8 @@ class ChannelOffer:
     """The accepting process is loading layers and may answer late."""
     shared_port: Annotated[int, between(0, 65535)] = 0
     """The port of its agent, which passes the connection on (`transport.shared_port`). 0: it does not."""
+    ticket: RouteTicket | None = None
+    """Set by the dialler's own agent, which then finds a route if the process's port is blocked (`transport.router`)."""
 
 
 # --- links --------------------------------------------------------------------------------------

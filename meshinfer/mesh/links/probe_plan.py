@@ -9,8 +9,7 @@ a planner has figures. Bandwidth bursts cost megabytes and disturb the link that
   others,
 - within the byte budgets of both ends.
 
-The node with the lower id probes both directions and decides. If its probes fail on every path, for example because a
-firewall only lets the other node dial, the other node takes over.
+The node with the lower id probes both directions and decides. If its probes fail on every path, the other node takes over.
 """
 
 from __future__ import annotations

@@ -32,6 +32,7 @@ from meshinfer.mesh.links.probe_offers import ProbeChannels, ProbeOffers
 from meshinfer.mesh.links.probe_plan import Job, ProbeBudget, candidate_hosts, is_idle, next_job
 from meshinfer.mesh.links.state import LinkChange, LinkInputs, LinkState
 from meshinfer.mesh.own_card import OwnCard
+from meshinfer.mesh.routes import Routes
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
@@ -87,6 +88,7 @@ class LinkProber:
         on_drift: Callable[[], None],
         bytes_per_hour: int,
         rng: random.Random,
+        routes: Routes | None = None,
     ) -> None:
         """
         Args:
@@ -100,7 +102,9 @@ class LinkProber:
             on_drift: an announced measurement has changed.
             bytes_per_hour: `Settings.probe_bytes_per_hour`.
             rng: jitter for retries.
+            routes: lets probes take the routes that channels take.
         """
+        self._routes = routes
         self._transport, self._channels, self._own_card = transport, channels, own_card
         self._own = transport.node_id
         self._topology, self._members, self._ping_seconds = topology, members, ping_seconds
@@ -174,7 +178,7 @@ class LinkProber:
         connected = self._transport.peers()
         own_addresses = self._own_card.card.addresses  # much cheaper than querying the system
         for peer in sorted(members & connected):
-            state = self._states.setdefault(peer, LinkState(now))
+            state = self._state(peer, now)
             if self._decides(peer, state, now):
                 card = topology.by_id.get(peer)
                 addresses = card.addresses if card else ()
@@ -191,6 +195,16 @@ class LinkProber:
         self._update_announced(now)
         rtts = ((peer, state.current.rtt.value or self._ping_seconds(peer)) for peer, state in self._states.items())
         self._coordinate.update(topology, rtts, now)
+
+    def _state(self, peer: NodeId, now: float) -> LinkState:
+        """The state of the link to `peer`. It starts anew when its relay changes, because the measurements no longer hold."""
+        relay = self._routes.relay_of(peer) if self._routes else None
+        state = self._states.get(peer)
+        if state is None or state.relay != relay:
+            if state is not None:
+                self._on_change()
+            state = self._states[peer] = LinkState(now, relay=relay)
+        return state
 
     def _decides(self, peer: NodeId, state: LinkState, now: float) -> bool:
         return self._own < peer or (state.reported_at is None and now - state.since >= FALLBACK_SECONDS)
@@ -277,6 +291,8 @@ class LinkProber:
             state.not_before = trio.current_time() + REFUSED_SECONDS * self._rng.uniform(0.5, 1.5)
             return None
         offer = replace(granted.offer, hosts=(job.host,))
+        if self._routes:  # only the likeliest path may take a detour, or all paths would measure the same one
+            offer = self._routes.with_route(peer, offer, is_exact=job.host != next(iter(state.paths), None))
         try:
             return await self._channels.measure(peer, offer, allowed)
         except MeshinferError as error:
@@ -334,9 +350,7 @@ class LinkProber:
 
     async def _on_report(self, caller: NodeId, payload: bytes) -> bytes:
         report, now = decode(LinkReport, payload), trio.current_time()
-        state = self._states.get(caller)
-        if state is None and caller in self._members():
-            state = self._states[caller] = LinkState(now)
+        state = self._state(caller, now) if caller in self._members() else self._states.get(caller)
         if state is not None:
             self._reports += 1
             if not report.callee_host:

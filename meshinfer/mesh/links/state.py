@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, field, replace
 from typing import Literal
 
+from meshinfer.base.ids import NodeId
 from meshinfer.mesh.links.path_estimate import Health, Path, best_path
 from meshinfer.mesh.links.probe_plan import candidate_hosts
 from meshinfer.topology.link import Link, off_the_wire
@@ -69,6 +70,8 @@ class LinkState:
     arrival_reported_at: float = float("-inf")
     """When the bandwidth of frames from the peer was last reported to it."""
     _health: Health = field(default_factory=Health)
+    relay: NodeId | None = None
+    """The member through which all of this was measured."""
 
     @property
     def current(self) -> Path:
@@ -85,7 +88,7 @@ class LinkState:
             return
         self.inputs = inputs
         hosts = candidate_hosts(inputs.addresses, inputs.connected_host, inputs.own_addresses)
-        self.paths = {host: self.paths.get(host) or Path() for host in hosts}
+        self.paths = {host: self.paths.get(host) or Path() for host in (hosts[:1] if self.relay else hosts)}
         if self.chosen not in self.paths:
             self.chosen = None
 

@@ -5,7 +5,7 @@
     3. the missing pieces are downloaded from all holders at once, verified and stored (`download`)
     4. if the holders are slow, the hub sends pieces too (`hub_sender`)
 
-If no holder can be dialled, for example because of a firewall, the pieces come in control messages, which is slow.
+If no holder can be dialled by any route, the pieces come in control messages, which is slow.
 """
 
 from __future__ import annotations
@@ -96,6 +96,7 @@ class PieceExchange:
         in_use: returns the digests of the models of which this node has seats. Their parts stay when the disk is full.
         gives_way: whether to throttle a transfer of this model from these nodes at present.
         called: returns the display name of a node.
+        with_route: lets the dialler of a node's offer get past firewalls.
     """
 
     def __init__(
@@ -109,11 +110,12 @@ class PieceExchange:
         in_use: Callable[[], Collection[str]],
         gives_way: Callable[[ModelId, Collection[NodeId]], bool] = lambda _model_id, _senders: False,
         called: Callable[[NodeId], str] = str,
+        with_route: Callable[[NodeId, ChannelOffer], ChannelOffer] = lambda _node, offer: offer,
     ) -> None:
         self.parts = parts
         self._store, self._server, self._transport = store, server, transport
         self._call, self._best_host, self._in_use, self._gives_way = call, best_host, in_use, gives_way
-        self._called = called
+        self._called, self._with_route = called, with_route
         self.staged: dict[tuple[ModelId, str], StoredPieces] = {}
         """By id and digest: models of which this node has some weight files for the moment (`spreading`)."""
         transport.serve(MODEL_PIECES, self._on_request)
@@ -371,7 +373,7 @@ class PieceExchange:
                 failures.append(error)
                 return
             if reply.offer is not None:
-                offer = with_host_first(reply.offer, self._best_host(node))
+                offer = self._with_route(node, with_host_first(reply.offer, self._best_host(node)))
                 found.append(Holder(node, offer, reply.index_bytes, reply.index_checksum, reply.held, reply.hub_source))
 
         async with trio.open_nursery() as nursery:

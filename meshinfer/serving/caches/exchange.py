@@ -230,7 +230,7 @@ class BlockExchange:
         process.prepare()  # while the other node starts its own
         request = BlocksRequest(batch.kind, tuple(block.part for block in batch.blocks), process.certificate_der)
         offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
-        offer = with_host_first(offer, self._node.mesh.best_host(node_id))
+        offer = self._node.with_route(node_id, with_host_first(offer, self._node.mesh.best_host(node_id)))
         directory = str(self._store.directory.absolute())
         look = partial(process.ask, LookAtBlocks(number))
         is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01 / network_share

@@ -102,7 +102,7 @@ class SeatChannels:
         timeout = self._this_node.settings.call_timeout_seconds + LISTEN_WAIT_SECONDS
         offer = decode(ChannelOffer, await self._this_node.mesh.call(node, OPEN_CHANNEL, encode(ask), timeout))
         known = self._this_node.mesh.best_host(node)  # the address that works at present
-        return replace(offer, hosts=_hosts(known, offer.hosts))
+        return self._this_node.with_route(node, replace(offer, hosts=_hosts(known, offer.hosts)))
 
     async def connect(self, key: SeatKey, placement: Placement, runner: Runner) -> None:
         """Have `runner` dial the channels that its seat has to dial."""

@@ -46,6 +46,7 @@ from libp2p.transport.exceptions import SecurityUpgradeFailure
 from libp2p.transport.upgrader import TransportUpgrader
 
 from meshinfer.base.errors import BadInput, PeerLost
+from meshinfer.base.ids import NodeId
 from meshinfer.system.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import with_scopes
 from meshinfer.transport.calls import read_exactly
@@ -82,6 +83,8 @@ class CountedTcp(TrioTCPStream):
     def __init__(self, stream: trio.SocketStream) -> None:
         super().__init__(stream)
         self.host, self.port = remote_address(stream.socket.getpeername())
+        self.relay: NodeId | None = None
+        """The member that relays this connection. `host` is then its address."""
         self.bytes_read = 0
         self._trusted = False
         self._read_ahead = bytearray()
@@ -243,7 +246,8 @@ class Connections:
         with self._pending_slot(tcp.host):
             try:
                 with trio.fail_after(UPGRADE_SECONDS):
-                    if await self._shared_port.pass_on(stream.socket):
+                    is_done, tcp.relay = await self._shared_port.answer_greetings(stream)
+                    if is_done or await self._shared_port.pass_on(stream.socket):
                         await tcp.abort()  # this process's copy of the socket
                         return
                 muxed_conn = await self._upgrade(tcp, is_initiator=False, expected=None)
@@ -265,29 +269,36 @@ class Connections:
         """
         try:
             stream = await _open_tcp(host, port)
-            try:
-                tcp = CountedTcp(stream)
-            except OSError:  # the peer closed the connection at once
-                await trio.aclose_forcefully(stream)
-                raise
         except OSError as error:
             raise PeerLost(
                 f"nobody answers at {host}:{port}: {error}",
                 do="check that an agent runs there and no firewall is between",
             ) from error
+        return await self.open_over(stream, f"{host}:{port}", expected)
+
+    async def open_over(
+        self, stream: trio.SocketStream, place: str, expected: ID | None, relay: NodeId | None = None
+    ) -> MemberConnection:
+        """As `dial`, over a socket that is connected to `place`."""
+        try:
+            tcp = CountedTcp(stream)
+        except OSError as error:
+            await trio.aclose_forcefully(stream)
+            raise PeerLost(f"nobody answers at {place}: it closed the connection at once", do="try again") from error
+        tcp.relay = relay
         try:
             muxed_conn = await self._upgrade(tcp, is_initiator=True, expected=expected)
         except BaseException as error:
             await tcp.abort()
             if isinstance(error, Exception):
                 raise PeerLost(
-                    f"no member of this mesh at {host}:{port}: {error or type(error).__name__}",
+                    f"no member of this mesh at {place}: {error or type(error).__name__}",
                     expected=f"node {expected}" if expected else "a node that knows this mesh's key",
                 ) from error
             raise
         link = await self._register(muxed_conn, tcp, "outbound")
         if link is None:
-            raise PeerLost(f"{host}:{port} closed the connection as soon as it was open", do="try again")
+            raise PeerLost(f"{place} closed the connection as soon as it was open", do="try again")
         return link
 
     async def watch(self, link: MemberConnection) -> None:
@@ -299,6 +310,8 @@ class Connections:
                 is_newest = self.of(link.peer)[-1:] == [link]
                 with trio.move_on_after(self._silence_seconds * (1 if is_newest else SPARE_PATIENCE)):
                     await conn.event_closed.wait()
+                if link.tcp.relay and not is_newest and any(not each.tcp.relay for each in self.of(link.peer)[-1:]):
+                    break  # a direct connection has replaced it, and its calls have had time to end
                 if link.tcp.bytes_read > bytes_before or conn.is_closed:
                     continue
                 await ping_connection(conn, ping_timeout=self._ping_timeout_seconds)

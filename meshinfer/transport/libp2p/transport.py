@@ -194,7 +194,12 @@ class Libp2pTransport:
 
     def peer_host(self, peer: NodeId) -> str | None:
         link = self._newest_link(peer)
-        return link.tcp.host if link else None
+        return link.tcp.host if link and not link.tcp.relay else None
+
+    def relay_of(self, peer: NodeId) -> NodeId | None:
+        """The member that relays the connection to `peer`, if any."""
+        link = self._newest_link(peer)
+        return link.tcp.relay if link else None
 
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
@@ -278,7 +283,7 @@ class Libp2pTransport:
     # --- connections ----------------------------------------------------------------------------
 
     async def dial(self, address: str, expected: NodeId | None, timeout_seconds: float) -> NodeId:
-        """Connect to `host:port`. Does nothing if `expected` is already connected.
+        """Connect to `host:port`. Does nothing if `expected` is already connected without a relay.
 
         Raises:
             BadInput: `address` is malformed.
@@ -287,7 +292,7 @@ class Libp2pTransport:
         """
         host, port = parse_address(address)
         expected_id = peer_id_of(expected) if expected is not None else None
-        if expected is not None and expected in self._connected:
+        if expected is not None and expected in self._connected and not self.relay_of(expected):
             return expected
         nursery = self._running_nursery()
         with trio.move_on_after(timeout_seconds):
@@ -298,6 +303,15 @@ class Libp2pTransport:
             f"{address} did not answer in {timeout_seconds:g} s",
             do="check that an agent runs there and no firewall is between",
         )
+
+    async def connect_over(self, stream: trio.SocketStream, peer: NodeId, relay: NodeId) -> None:
+        """Connect to `peer` over a socket that leads to its port through `relay`. Raises PeerLost if that fails."""
+        link = await self._connections.open_over(stream, f"relay {relay}", peer_id_of(peer), relay)
+        self._running_nursery().start_soon(self._connections.watch, link)
+
+    def accept(self, stream: trio.SocketStream) -> None:
+        """Handle `stream` as if it had arrived at this node's port."""
+        self._running_nursery().start_soon(self._connections.accept, stream)
 
     def _running_nursery(self) -> trio.Nursery:
         if self._nursery is None:

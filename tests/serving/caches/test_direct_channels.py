@@ -52,6 +52,7 @@ class Pair:
             mesh=SimpleNamespace(call=self._call, best_host=lambda _: None),
             in_thread=trio.to_thread.run_sync,
             called=str,
+            with_route=lambda _, offer: offer,
         )
         return BlockExchange(node, lambda: False)
 

@@ -59,6 +59,7 @@ class Node:
         self.settings = SimpleNamespace(call_timeout_seconds=1.0)
         self.best: dict[NodeId, str] = {}
         self.best_host = self.best.get
+        self.with_route = lambda _, offer: offer
         index = PLACEMENT.node_ids.index(node_id)
         self.runner = Runner(100 + index)
         self.key = SeatKey(INSTANCE, 1, index)

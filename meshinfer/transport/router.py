@@ -1,0 +1,350 @@
+"""Gets a TCP connection to a member's port by any route that works. The routes race, and the first connection wins.
+
+    direct        a ──────▶ b
+    dialled back  a ◀────── b         a asks over the agents' connection; b treats its end as inbound
+    relayed       a ── r ── b         each leg is direct or dialled back; r's process `transport.relay` copies the bytes
+
+The result is always a plain socket that leads to b's `SharedPort`. So TLS and Noise run end to end, with the same roles on
+every route, and no kind of channel knows about routes. A process that does not reach another one's own port asks its agent
+over a local socket (`transport.dialling.connect_by_agent`), and gets the connection itself: no byte passes an event loop.
+
+The route that won last starts at once the next time. So does the direct one, which wins again when a firewall is gone.
+
+Only members can call `DIAL_BACK` and `RELAY`. A request names no address to dial, and its token works once.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import math
+import secrets
+import socket
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal, Protocol
+
+import trio
+from trio import TaskStatus
+
+from meshinfer.base.errors import MeshinferError, PeerLost, Refused
+from meshinfer.base.ids import NodeId
+from meshinfer.system.async_processes import kill_child, receive_message, send_message, start_child
+from meshinfer.system.processes import DEVNULL, SOCKET_ARGUMENT, module_command
+from meshinfer.system.sockets import listen_locally
+from meshinfer.transport.addresses import format_address, parse_address, with_scopes
+from meshinfer.transport.base import Transport
+from meshinfer.transport.dialling import CONNECT_SECONDS, ROUTE_SECONDS
+from meshinfer.transport.mesh_key import MeshKey
+from meshinfer.transport.shared_port import TOKEN_BYTES, SharedPort, duplicate, greet
+from meshinfer.transport.tls import HANDSHAKE_SECONDS, keep_alive
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.routes import (
+    DIAL_BACK,
+    MAX_ROUTE_BYTES,
+    RELAY,
+    DialBack,
+    RelayTo,
+    RouteReply,
+    RouteRequest,
+    RouteTicket,
+)
+
+log = logging.getLogger(__name__)
+
+STAGGER_SECONDS = 0.25
+"""Head start of a route or address over the next one, as in Happy Eyeballs (RFC 8305)."""
+RELAY_AFTER_SECONDS = 1.5
+"""Head start over a relay. It covers one lost SYN, because a channel keeps its route and a relayed one is slower."""
+SKIP_SECONDS = 600.0
+"""After a timeout at a process's own port, channels to that node go straight to its agent's port for this long."""
+RELAYS_TRIED = 3
+_BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    kind: Literal["direct", "dialled back", "relayed"]
+    relay: NodeId | None = None
+
+
+DIRECT, DIALLED_BACK = Route("direct"), Route("dialled back")
+
+
+class Directory(Protocol):
+    """What the mesh knows about the ways to a node (`mesh.routes`)."""
+
+    def addresses(self, peer: NodeId, near: str = "") -> Sequence[str]: ...
+    def relays(self, peer: NodeId) -> Sequence[NodeId]: ...
+    def called(self, peer: NodeId) -> str: ...
+
+
+class SocketTransport(Transport, Protocol):
+    """A transport that takes sockets which it has not opened itself. `Libp2pTransport` describes each method."""
+
+    def accept(self, stream: trio.SocketStream) -> None: ...
+    async def connect_over(self, stream: trio.SocketStream, peer: NodeId, relay: NodeId) -> None: ...
+    def relay_of(self, peer: NodeId) -> NodeId | None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    after_seconds: float
+    route: Route
+    connect: Callable[[], Awaitable[trio.SocketStream]]
+
+
+class Router:
+    """Connects this node to members, dials back for them, and relays between them."""
+
+    def __init__(self, transport: SocketTransport, shared_port: SharedPort, key: MeshKey) -> None:
+        self._transport, self._shared_port, self._key = transport, shared_port, key
+        self._secret = secrets.token_bytes(TOKEN_BYTES)
+        self._address = ""
+        """Where this node's processes ask for connections; empty unless `run` runs."""
+        self._routes: dict[NodeId, Route] = {}
+        """The route that won last."""
+        self._skips_until: dict[NodeId, float] = {}
+        self._directory: Directory
+        self._nursery: trio.Nursery
+        self._relay: _RelayProcess
+        shared_port.own_token = self._token_of(transport.node_id)
+
+    async def run(self, directory: Directory, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve this node's processes and other members until cancelled."""
+        with listen_locally() as (listener, address):
+            async with trio.open_nursery() as nursery:
+                self._directory, self._nursery, self._relay = directory, nursery, _RelayProcess(nursery)
+                self._transport.serve(DIAL_BACK, self._on_dial_back)
+                self._transport.serve(RELAY, self._on_relay)
+                self._address = address
+                task_status.started()
+                try:
+                    listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(listener))]
+                    await trio.serve_listeners(self._serve_process, listeners)
+                finally:
+                    self._address = ""
+
+    def ticket(self, peer: NodeId, *, is_exact: bool = False) -> RouteTicket | None:
+        """What a process needs to get connections to `peer` from this router."""
+        skips = self._route(peer) != DIRECT or trio.current_time() < self._skips_until.get(peer, -math.inf)
+        return RouteTicket(self._address, self._secret, peer, skips, is_exact) if self._address else None
+
+    def control_relay(self, peer: NodeId) -> NodeId | None:
+        """The member that relays the agents' connection, if any."""
+        return self._transport.relay_of(peer)
+
+    def channel_relay(self, peer: NodeId) -> NodeId | None:
+        """The member that relays new channels. The agents' own connection may be older than the firewalls."""
+        return self._route(peer).relay
+
+    async def connect_through(self, relay: NodeId, peer: NodeId) -> None:
+        """Connect the agent to that of `peer` through `relay`. Raises MeshinferError if that fails."""
+        stream = await self._through(relay, peer)
+        await greet(stream, self._token_of(peer), relay)
+        await self._transport.connect_over(stream, peer, relay)
+
+    # --- connecting -----------------------------------------------------------------------------
+
+    def _route(self, peer: NodeId) -> Route:
+        relay = self.control_relay(peer)
+        return Route("relayed", relay) if relay else self._routes.get(peer, DIRECT)
+
+    def _token_of(self, node: NodeId) -> bytes:
+        return self._key.mac(b"port", node.encode())
+
+    async def _connect(self, peer: NodeId, host: str = "", *, may_relay: bool = False) -> trio.SocketStream:
+        """A connection to the port of `peer`, preferably at `host`. Raises PeerLost if no route works."""
+        known = self._route(peer)
+        attempts = _dials(self._directory.addresses(peer, host), self._token_of(peer))
+        # Before the second address, which may belong to a slower network.
+        after = STAGGER_SECONDS / 2 if known == DIRECT else 0.0
+        attempts.append(_Attempt(after, DIALLED_BACK, partial(self._dialled_back, peer, host)))
+        relays = sorted(self._directory.relays(peer) if may_relay else (), key=lambda relay: relay != known.relay)
+        for index, relay in enumerate(relays[:RELAYS_TRIED]):
+            after = 0.0 if relay == known.relay else RELAY_AFTER_SECONDS + index * STAGGER_SECONDS
+            attempts.append(_Attempt(after, Route("relayed", relay), partial(self._through, relay, peer)))
+        route, stream = await _race(attempts)
+        if self.control_relay(peer):  # the route ends with that connection
+            self._routes.pop(peer, None)
+        elif route != self._route(peer):
+            self._routes[peer] = route
+            log.info("new channels to %s are %s", self._directory.called(peer), route.kind)
+        return stream
+
+    async def _connect_at(self, peer: NodeId, host: str) -> trio.SocketStream:
+        """A connection with `host` and no other address of `peer`, whichever side dials."""
+        addresses = [each for each in self._directory.addresses(peer) if parse_address(each)[0] == host]
+        back = _Attempt(CONNECT_SECONDS, DIALLED_BACK, partial(self._dialled_back, peer, host))
+        _, stream = await _race([*_dials(addresses, self._token_of(peer)), back])
+        with suppress(OSError):
+            if stream.socket.getpeername()[0] == host:
+                return stream
+        stream.socket.close()
+        raise PeerLost(f"it does not answer at {host}")
+
+    async def _dialled_back(self, peer: NodeId, host: str) -> trio.SocketStream:
+        token = secrets.token_bytes(TOKEN_BYTES)
+        with self._shared_port.expecting(token) as arrival:
+            try:
+                await self._transport.call(peer, DIAL_BACK, encode(DialBack(token, host)), ROUTE_SECONDS)
+            except MeshinferError as error:
+                raise PeerLost(f"it cannot dial back ({error.what})") from error
+            return await arrival.receive()
+
+    async def _through(self, relay: NodeId, peer: NodeId) -> trio.SocketStream:
+        token = secrets.token_bytes(TOKEN_BYTES)
+        try:
+            await self._transport.call(relay, RELAY, encode(RelayTo(token, peer)), ROUTE_SECONDS)
+            stream = await self._connect(relay)
+            await greet(stream, token)
+        except MeshinferError as error:
+            raise PeerLost(f"{self._directory.called(relay)} cannot relay ({error.what})") from error
+        return stream
+
+    # --- for this node's processes --------------------------------------------------------------
+
+    async def _serve_process(self, process: trio.SocketStream) -> None:
+        with trio.move_on_after(ROUTE_SECONDS + HANDSHAKE_SECONDS), suppress(MeshinferError, *_BROKEN):
+            request = decode(RouteRequest, await receive_message(process, MAX_ROUTE_BYTES) or b"")
+            if hmac.compare_digest(request.ticket.secret, self._secret):
+                await self._hand_over(process, request)
+
+    async def _hand_over(self, process: trio.SocketStream, request: RouteRequest) -> None:
+        peer, is_exact = request.ticket.peer, request.ticket.is_exact
+        connect = self._connect_at if is_exact else partial(self._connect, may_relay=True)
+        try:
+            stream = await connect(peer, request.host)
+        except PeerLost as error:
+            failure = f"no route to {self._directory.called(peer)}: {error.what}"[:400]
+            await send_message(process, encode(RouteReply(failure, peer in self._transport.peers())))
+            return
+        if request.timed_out and not is_exact:
+            self._skips_until[peer] = trio.current_time() + SKIP_SECONDS
+        with stream.socket, duplicate(stream.socket) as connection:
+            await send_message(process, encode(RouteReply()), connection, request.pid)
+            await process.receive_some(1)  # until the process has its copy
+
+    # --- for other members ----------------------------------------------------------------------
+
+    async def _on_dial_back(self, caller: NodeId, payload: bytes) -> bytes:
+        request = decode(DialBack, payload, MAX_ROUTE_BYTES)
+        _, stream = await _race(_dials(self._directory.addresses(caller, request.host), request.token))
+        self._transport.accept(stream)
+        return b""
+
+    async def _on_relay(self, _caller: NodeId, payload: bytes) -> bytes:
+        request = decode(RelayTo, payload, MAX_ROUTE_BYTES)
+        if not self._address or request.target not in self._transport.peers():
+            raise Refused(f"it is not connected to {self._directory.called(request.target)}")
+        await self._nursery.start(self._relay_once, request)
+        return b""
+
+    async def _relay_once(self, request: RelayTo, *, task_status: TaskStatus[None]) -> None:
+        onward = await self._connect(request.target)
+        with onward.socket, self._shared_port.expecting(request.token) as arrival:
+            task_status.started()
+            with trio.move_on_after(HANDSHAKE_SECONDS):
+                async with await arrival.receive() as inbound:
+                    await self._relay.splice(inbound, onward)
+
+
+class _RelayProcess:
+    """The agent's end of `transport.relay`, which it starts when needed."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._lock = trio.Lock()
+        self._child: tuple[int, trio.SocketStream] | None = None
+
+    async def splice(self, one: trio.SocketStream, other: trio.SocketStream) -> None:
+        """Pass copies of both connections to the process. If that fails, their other ends see them close."""
+        with suppress(OSError), duplicate(one.socket) as first, duplicate(other.socket) as second:
+            keep_alive(first.setsockopt)
+            keep_alive(second.setsockopt)
+            async with self._lock:
+                if not await self._pass(first, second):  # it has ended, because it was idle
+                    await self._pass(first, second)
+
+    async def _pass(self, *connections: socket.socket) -> bool:
+        child = self._child or await self._nursery.start(self._run)
+        assert child is not None
+        (pid, control), self._child = child, None
+        # Shielded: after half a pair, the process would splice the wrong connections.
+        with trio.move_on_after(HANDSHAKE_SECONDS, shield=True), suppress(*_BROKEN):
+            for connection in connections:
+                await send_message(control, b"", connection, pid)
+            if await receive_message(control, 0) is not None:
+                self._child = child
+                return True
+        control.socket.close()
+        return False
+
+    async def _run(self, *, task_status: TaskStatus[tuple[int, trio.SocketStream]]) -> None:
+        command = module_command("meshinfer.transport.relay", SOCKET_ARGUMENT)
+        process, (control,) = await start_child(command, sockets=1, stdout=DEVNULL, cwd=tempfile.gettempdir())
+        try:
+            task_status.started((process.pid, control))
+            await process.wait()
+        finally:
+            control.socket.close()
+            await kill_child(process)
+
+
+def _dials(addresses: Sequence[str], token: bytes) -> list[_Attempt]:
+    return [
+        _Attempt(min(index, 4) * STAGGER_SECONDS, DIRECT, partial(_dial, scoped, port, token))
+        for index, (host, port) in enumerate(map(parse_address, addresses))
+        for scoped in with_scopes(host)
+    ]
+
+
+async def _dial(host: str, port: int, token: bytes) -> trio.SocketStream:
+    """Connect and greet. The greeting detects another machine at this address, such as the host of a NAT."""
+    try:
+        with trio.fail_after(CONNECT_SECONDS):
+            stream = await trio.open_tcp_stream(host, port)
+        await greet(stream, token)
+    except (OSError, trio.TooSlowError, PeerLost) as error:
+        outcome = "does not answer" if isinstance(error, trio.TooSlowError) else "refuses"
+        raise PeerLost(f"{format_address(host, port)} {outcome}") from error
+    return stream
+
+
+async def _race(attempts: Sequence[_Attempt]) -> tuple[Route, trio.SocketStream]:
+    """The first connection that opens. An attempt starts at its time, or when all earlier ones have failed.
+
+    Raises:
+        PeerLost: none has opened within `ROUTE_SECONDS`.
+    """
+    opened: list[tuple[Route, trio.SocketStream]] = []
+    failures: dict[Route, str] = {}
+    began = trio.current_time()
+
+    async def run(attempt: _Attempt, failed: trio.Event) -> None:
+        try:
+            opened.append((attempt.route, await attempt.connect()))
+            nursery.cancel_scope.cancel()
+        except PeerLost as error:
+            failures.setdefault(attempt.route, error.what)
+            failed.set()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = began + ROUTE_SECONDS
+            earlier: list[trio.Event] = []
+            for attempt in sorted(attempts, key=lambda attempt: attempt.after_seconds):
+                with trio.move_on_at(began + attempt.after_seconds):
+                    for failed in earlier:
+                        await failed.wait()
+                earlier.append(trio.Event())
+                nursery.start_soon(run, attempt, earlier[-1])
+        if not opened:
+            raise PeerLost(", and ".join(failures.values()) or "no address answers")
+        return opened.pop(0)
+    finally:
+        for _, surplus in opened:
+            surplus.socket.close()

@@ -1,0 +1,72 @@
+"""Messages that get a connection past firewalls (`transport.router`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from meshinfer.base.bounds import at_least, sized
+from meshinfer.base.wire_ids import WireNodeId
+
+MAX_ROUTE_BYTES = 4096
+"""Limit for each message of this module."""
+Host = Annotated[str, sized(0, 64)]
+Secret = Annotated[bytes, sized(32, 32)]
+
+# --- between agents -----------------------------------------------------------------------------
+
+DIAL_BACK = "dial-back/1"
+
+
+@dataclass(frozen=True, slots=True)
+class DialBack:
+    """Request: dial the caller's port, greet it with `token`, and treat the connection as inbound. The reply is empty."""
+
+    token: Secret = field(repr=False)
+    host: Host
+    """The callee's address that the caller wanted to dial. The callee prefers that network."""
+
+
+RELAY = "relay/1"
+
+
+@dataclass(frozen=True, slots=True)
+class RelayTo:
+    """Request: connect to `target`, and splice that to the connection that greets with `token`. The reply is empty."""
+
+    token: Secret = field(repr=False)
+    target: WireNodeId
+
+
+# --- between a process and its own agent ----------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RouteTicket:
+    """Lets a process ask its own agent for a connection to `peer`. It never leaves the machine."""
+
+    address: Annotated[str, sized(1, 256)]
+    """For `system.sockets.connect_locally`."""
+    secret: Secret = field(repr=False)
+    peer: WireNodeId
+    skips_own_port: bool = False
+    """The ports of the peer's processes are known to be blocked."""
+    is_exact: bool = False
+    """Only a connection with the offer's first host will do, because a probe measures that path."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouteRequest:
+    ticket: RouteTicket
+    host: Host
+    pid: Annotated[int, at_least(0)]
+    timed_out: bool
+    """The process has waited in vain at the other process's own port."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouteReply:
+    """Comes with the connection, or says why there is none."""
+
+    failure: str = ""
+    is_unanswered: bool = False
