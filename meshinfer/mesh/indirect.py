@@ -1,6 +1,6 @@
 """SWIM's indirect probe: a few other nodes ping a silent neighbour on this node's behalf.
 
-A relay answers within a third of a second, even if the target does not. If the relays do not answer either, the fault
+On a LAN, a relay answers within a third of a second, even if the target does not. If the relays do not answer either, the fault
 may be this node's own connectivity.
 """
 
@@ -25,9 +25,11 @@ RELAYS = 3
 """SWIM's k. A single relay may be behind the same broken switch; each further one costs a call and a ping per
 suspicion."""
 PING_SECONDS = 0.3
-"""How long a relay waits for the target. Round trips on the supported networks take up to 100 ms."""
+"""How long a relay waits for the target on a LAN."""
 ASK_SECONDS = 0.45
 """Less than the half second within which a lost connection may be replaced."""
+ROUND_TRIPS = 2
+"""Added to these limits for each long link: one for the call, and one for a retransmission."""
 REQUEST_BYTES = 256
 
 
@@ -40,6 +42,7 @@ class IndirectProbes:
         relays: Callable[[NodeId], Collection[NodeId]],
         on_event: Callable[[OthersReach | OthersDoNot], None],
         rng: random.Random,
+        extra_rtt_seconds: Callable[[NodeId], float] = lambda _: 0.0,
     ) -> None:
         """
         Args:
@@ -47,8 +50,10 @@ class IndirectProbes:
             relays: candidates for probing a given node; a random few of them are asked.
             on_event: receives the outcome of each probe.
             rng: picks the relays.
+            extra_rtt_seconds: how much longer a round trip to a neighbour takes than on a LAN.
         """
         self._transport, self._relays, self._on_event, self._rng = transport, relays, on_event, rng
+        self._extra_rtt_seconds = extra_rtt_seconds
         self._nursery: trio.Nursery | None = None
         self._asking: set[NodeId] = set()
         """Targets with a probe in progress."""
@@ -77,9 +82,11 @@ class IndirectProbes:
 
         async def ask_one(relay: NodeId, scope: trio.CancelScope) -> None:
             nonlocal unanswered
+            # The relay's link to the target is assumed to be no longer than the detour through this node.
+            extra_seconds = ROUND_TRIPS * (2 * self._extra_rtt_seconds(relay) + self._extra_rtt_seconds(target))
             try:
                 request = encode(PingForMe(target))
-                answer = await self._transport.call(relay, PING_FOR_ME, request, ASK_SECONDS)
+                answer = await self._transport.call(relay, PING_FOR_ME, request, ASK_SECONDS + extra_seconds)
                 reached = decode(PingedForYou, answer).reached
             except MeshinferError:
                 unanswered += 1
@@ -101,6 +108,7 @@ class IndirectProbes:
         reached = False
         # Only neighbours are pinged: a request never makes this node dial or look up another one.
         if target in self._transport.peers():
+            timeout_seconds = PING_SECONDS + ROUND_TRIPS * self._extra_rtt_seconds(target)
             with suppress(MeshinferError):
-                reached = await self._transport.call(target, PING, FOR_ANOTHER, PING_SECONDS) == FOR_ANOTHER
+                reached = await self._transport.call(target, PING, FOR_ANOTHER, timeout_seconds) == FOR_ANOTHER
         return encode(PingedForYou(reached))

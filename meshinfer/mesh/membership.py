@@ -30,6 +30,9 @@ event, and a single unanswered ping removes no node.
 its slowest recent reply, if that is longer than the limits above, up to 6 s. Nearly all nodes answer in
 milliseconds, so the limits above apply to them.
 
+*Long links.* The limits above are those of a LAN. TCP's retransmissions and a new handshake take round trips, so each limit
+grows with a neighbour's shortest recent round trip, also up to 6 s.
+
 *Self-doubt.* Silence is counted in unanswered pings, never in time alone. An event loop that runs `s` seconds late (a
 closed lid, SIGSTOP, a starved core) sends `Late(s)`: that time is subtracted from every node's silence and from the
 replies that were pending. For some seconds all timeouts are also stretched, by more after a longer delay and at most
@@ -76,6 +79,10 @@ MAX_MEMBERS = 2048
 """As many nodes as a view holds. Connected nodes are never dropped for it; the transport bounds their number."""
 MAX_ACCUSERS = 16
 """Accusers remembered per member; three confirmations already have the full effect."""
+LAN_RTT_SECONDS = 0.02
+"""The round trip that the timeouts already allow for."""
+RTT_WINDOW = 8
+"""Replies of which the fastest is a link's round trip. It must exceed the four that one stall can delay."""
 
 # --- transitions --------------------------------------------------------------------------------
 
@@ -150,6 +157,11 @@ class FailureTimeouts:
     """How long dead nodes are still announced as suspects, so that one that lives hears of it and can refute."""
     forget_after_seconds: float = 600.0
     """How long dead, distant and left nodes stay in the member list, for users to see."""
+    suspect_round_trips: float = 5.0
+    """Added to the silence before suspicion. A reply takes four if TCP loses a segment twice."""
+    dead_round_trips: float = 12.0
+    """Added to the silence before death, and to the grace period. A reply takes eight if TCP loses a segment three times, and a
+    new connection takes seven."""
 
 
 MAX_STOPS = 8
@@ -227,6 +239,12 @@ class _Member:
     """Some of the relays did not answer."""
     hung_up: bool = False
     """It last became suspect because its connection closed, and not by silence."""
+    reply_seconds: deque[float] = field(default_factory=lambda: deque[float](maxlen=RTT_WINDOW))
+
+    @property
+    def extra_rtt_seconds(self) -> float:
+        """The first reply alone proves nothing: it includes opening a stream."""
+        return max(0.0, min(self.reply_seconds) - LAN_RTT_SECONDS) if len(self.reply_seconds) > 1 else 0.0
 
     @property
     def link_is_silent(self) -> bool:
@@ -312,6 +330,11 @@ class Membership:
             if (m.state == "suspect" and m.connected) or (m.state == "dead" and now - m.since < recent)
         )
 
+    def extra_rtt_seconds(self, node: NodeId) -> float:
+        """How much longer a round trip to `node` takes than on a LAN; 0 if that is unknown."""
+        member = self._members.get(node)
+        return member.extra_rtt_seconds if member else 0.0
+
     def self_doubt(self, now: float) -> float:
         """0 if this node trusts its own clock and links. Each unit stretches the timeouts by half."""
         return self._doubt.units(now)
@@ -373,6 +396,7 @@ class Membership:
                 member.unanswered, member.blamed = 0, False
                 most = self._timing.slow_max_seconds / self._timing.slow_factor
                 took = min(self._doubt.without_stops(seconds, now), most)
+                member.reply_seconds.append(took)
                 member.slowest_seconds = max(took, self._timing.slow_fades * member.slowest_seconds)
                 effects += self._apply(node, "answered", now, "answers pings")
             case OthersReach(node, by) if member and member.state == "suspect":
@@ -437,16 +461,23 @@ class Membership:
         if member.state in ("dead", "distant", "left"):
             return None if member.connected else member.since + timing.forget_after_seconds
         stretch = self._doubt.stretch(now)
+
+        def limit(lan_seconds: float, round_trips: float, most_seconds: float) -> float:
+            stretched = lan_seconds * stretch
+            return max(stretched, min(stretched + round_trips * member.extra_rtt_seconds, most_seconds))
+
+        to_suspect = (timing.suspect_round_trips, timing.slow_max_seconds / 2)
+        to_dead = (timing.dead_round_trips, timing.slow_max_seconds)
         if not member.connected:
-            return member.since + timing.redial_grace_seconds * stretch
+            return member.since + limit(timing.redial_grace_seconds, *to_dead)
         slow = timing.slow_factor * member.slowest_seconds
         if member.state == "alive":
             if member.blamed and member.unanswered >= 1:
-                return member.silent_since + max(timing.suspect_after_blame_seconds * stretch, slow / 2)
+                return member.silent_since + max(limit(timing.suspect_after_blame_seconds, *to_suspect), slow / 2)
             if member.unanswered >= 2:
-                return member.silent_since + max(timing.suspect_after_seconds * stretch, slow / 2)
+                return member.silent_since + max(limit(timing.suspect_after_seconds, *to_suspect), slow / 2)
         elif member.unanswered >= timing.pings_before_dead:
-            return member.silent_since + max(self._allowed_silence(member) * stretch, slow)
+            return member.silent_since + max(limit(self._allowed_silence(member), *to_dead), slow)
         return None
 
     def _allowed_silence(self, suspect: _Member) -> float:

@@ -190,7 +190,9 @@ class Mesh:
             on_merge=self._on_merge,
             rng=rng,
         )
-        self._indirect = IndirectProbes(transport, self._relays_for, self._driver.tell, rng)
+        self._indirect = IndirectProbes(
+            transport, self._relays_for, self._driver.tell, rng, self._membership.extra_rtt_seconds
+        )
         self._address_book = AddressBook(settings.home / FILE_NAME)
         plan = DialPlan(self._own, transport.addresses, rng, settings.seeds)
         self._routes = Routes(transport, router, self._view, plan.proven)

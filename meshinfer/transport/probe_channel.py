@@ -60,6 +60,8 @@ MAX_BURST_BYTES = 8 * MIB
 """67 ms at 1 Gbit/s. Raising it measures faster links better and makes each of their probes cost as much more."""
 BURST_SECONDS = 0.025
 """Minimum duration of a burst's second half: ten times the usual scheduling delays."""
+SEARCH_SECONDS = 2.5
+"""After this time, a direction starts no further burst. With long round trips, the probe would miss its time limit."""
 MAX_GROWTH = 16
 DOUBTED_BYTES = 256 * KIB
 """If a burst of at most this size was slow enough to end the search, it is repeated once and the faster result counts:
@@ -263,7 +265,8 @@ class _Dialler:
         """Bytes per second of the last burst; 0 if `allowed_bytes` is too small for any."""
         size, rate, doubted_rate = FIRST_BURST_BYTES, 0.0, 0.0
         long_enough = max(BURST_SECONDS, 2 * rtt_seconds)
-        while size <= allowed_bytes:
+        until = time.monotonic() + SEARCH_SECONDS
+        while size <= allowed_bytes and time.monotonic() < until:
             half_bytes, half_seconds = burst(size)
             allowed_bytes -= size
             if half_seconds > 0:

@@ -59,6 +59,8 @@ log = logging.getLogger(__name__)
 UPGRADE_SECONDS = 5.0
 """Time limit from the first byte to admission, which takes 6 round trips (10 ms on loopback). Raising it lets slow
 clients occupy their slots longer."""
+UPGRADE_ROUND_TRIPS = 10
+"""Those six, and retransmissions."""
 STRANGER_BYTES = 16 * 1024
 """Bytes that a peer may send before it is admitted. Multistream, Noise and the proof take less than 600."""
 PENDING_PER_HOST, PENDING = 32, 256
@@ -261,14 +263,21 @@ class Connections:
         if link is not None:
             await self.watch(link)
 
-    async def dial(self, host: str, port: int, expected: ID | None) -> MemberConnection:
+    async def dial(
+        self, host: str, port: int, expected: ID | None, limit: trio.CancelScope | None = None
+    ) -> MemberConnection:
         """Open a connection to `host`:`port`. The caller sets the deadline and must run `watch` on the result.
+
+        `limit` has that deadline. It is extended for the handshake, in proportion to the round trip that TCP took.
 
         Raises:
             PeerLost: nothing answers there, or the node is not a member or not `expected`.
         """
+        begun = trio.current_time()
         try:
             stream = await _open_tcp(host, port)
+            if limit is not None:
+                limit.deadline += min(UPGRADE_SECONDS, UPGRADE_ROUND_TRIPS * (trio.current_time() - begun))
         except OSError as error:
             raise PeerLost(
                 f"nobody answers at {host}:{port}: {error}",

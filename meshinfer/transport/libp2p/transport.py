@@ -288,15 +288,15 @@ class Libp2pTransport:
         Raises:
             BadInput: `address` is malformed.
             PeerLost: nothing answers, or the node there is not `expected`, not a member, or this node itself.
-            DeadlineExceeded: `timeout_seconds` passed.
+            DeadlineExceeded: `timeout_seconds` passed, not counting the handshake's round trips.
         """
         host, port = parse_address(address)
         expected_id = peer_id_of(expected) if expected is not None else None
         if expected is not None and expected in self._connected and not self.relay_of(expected):
             return expected
         nursery = self._running_nursery()
-        with trio.move_on_after(timeout_seconds):
-            link = await self._connections.dial(host, port, expected_id)
+        with trio.move_on_after(timeout_seconds) as limit:
+            link = await self._connections.dial(host, port, expected_id, limit)
             nursery.start_soon(self._connections.watch, link)
             return node_id_of(link.peer)
         raise DeadlineExceeded(
