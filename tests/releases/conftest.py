@@ -1,3 +1,18 @@
+import shutil
+from pathlib import Path
+
+from meshinfer.system.privacy import make_private, make_private_directory
 from tests.e2e.conftest import model_store
 
 __all__ = ["model_store"]
+
+DATA = Path(__file__).parent / "data"
+
+
+def copy_home(release: str, directory: Path) -> Path:
+    """A copy of the home that a release has written."""
+    make_private_directory(home := directory / "home")
+    shutil.copytree(DATA / f"home_of_{release}_release", home, dirs_exist_ok=True)
+    for path in filter(Path.is_file, home.iterdir()):  # git keeps neither modes nor access control lists
+        make_private(path)
+    return home

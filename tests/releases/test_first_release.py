@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import httpx
 import pytest
 
-from meshinfer.system.privacy import make_private, make_private_directory
 from meshinfer.testing.agent_process import RunningAgent, agent
+from tests.releases.conftest import DATA, copy_home
 
-DATA = Path(__file__).parent / "data"
 PROGRAM = DATA / "program_of_first_release.py"
 EXPECTED = json.loads((DATA / "first_release.json").read_text(encoding="utf-8"))
 
@@ -23,11 +20,7 @@ EXPECTED = json.loads((DATA / "first_release.json").read_text(encoding="utf-8"))
 @pytest.fixture(scope="module")
 def opened(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningAgent]:
     """An agent of today with a home of the first release."""
-    home = tmp_path_factory.mktemp("first") / "home"
-    make_private_directory(home)
-    shutil.copytree(DATA / "home_of_first_release", home, dirs_exist_ok=True)
-    for path in filter(Path.is_file, home.iterdir()):  # git keeps neither modes nor access control lists
-        make_private(path)
+    home = copy_home("first", tmp_path_factory.mktemp("first"))
     with agent(home, "--loopback", "--no-discovery", "--memory", "700MiB") as running:
         yield running
 

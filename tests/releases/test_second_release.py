@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import httpx
 
-from meshinfer.system.privacy import make_private, make_private_directory
 from meshinfer.testing.agent_process import agent
+from tests.releases.conftest import DATA, copy_home
 
-DATA = Path(__file__).parent / "data"
 EXPECTED = json.loads((DATA / "second_release.json").read_text(encoding="utf-8"))
 
 
 def test_identity_peers_and_models_are_kept(tmp_path: Path) -> None:
-    make_private_directory(home := tmp_path / "home")
-    shutil.copytree(DATA / "home_of_second_release", home, dirs_exist_ok=True)
-    for path in filter(Path.is_file, home.iterdir()):  # git keeps neither modes nor access control lists
-        make_private(path)
+    home = copy_home("second", tmp_path)
     with agent(home, "--loopback", "--no-discovery", "--memory", "700MiB") as opened:
         assert (opened.started["node_id"], opened.started["mesh_id"]) == (EXPECTED["node_id"], EXPECTED["mesh_id"])
         for model, text in EXPECTED["completions"].items():

@@ -1,0 +1,30 @@
+"""A chat that the page of the third release (3ad14132) stored in a browser opens, with its file and its image."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+from playwright.sync_api import expect
+
+from meshinfer_testing.backend import Script
+from tests.api.web.conftest import Tab
+from tests.releases.conftest import DATA
+
+
+def test_a_stored_chat_opens_and_goes_on(start_node: Callable[..., Any], tab: Tab):
+    node = start_node()
+    node.backend.take_images()
+    node.backend.script = Script(answer="Still red.")
+    stored = json.loads((DATA / "browser_of_third_release.json").read_text(encoding="utf-8"))
+    browser = tab.page.context.browser
+    assert browser is not None
+    with closing(browser.new_page(storage_state={"origins": [stored | {"origin": node.url}]})) as page:
+        page.goto(node.url)
+        page.get_by_role("link", name="What is it?").click()
+        expect(page.get_by_role("article")).to_contain_text(["notes.txt", "A red flag."])
+        page.get_by_role("button", name="Try again").click()
+        expect(page.get_by_role("article").last).to_contain_text("Still red.")
+    assert [(image.width, image.height) for image in node.backend.requests[-1].image_files] == [(48, 32)]

@@ -1,0 +1,61 @@
+"""A home directory made by the third release (3ad14132) opens unchanged.
+
+It has settings, a remembered load, a GGUF file as it is, and the prefix cache of one request on each engine.
+`tests/api/web/test_released_chats.py` opens what the page of that release has stored.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+
+import httpx
+import pytest
+
+from meshinfer.mesh.address_book import AddressBook
+from meshinfer.testing.agent_process import RunningAgent, agent
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, instances, wait_until
+from tests.releases.conftest import DATA, copy_home
+
+EXPECTED = json.loads((DATA / "third_release.json").read_text(encoding="utf-8"))
+MODEL = EXPECTED["request"]["model"]
+
+
+@pytest.fixture
+def opened(tmp_path: Path) -> Iterator[RunningAgent]:
+    """An agent of today, once it has restored the remembered load."""
+    with agent(copy_home("third", tmp_path), "--loopback", "--no-discovery") as running:
+        wait_until(
+            lambda: [each["state"] for each in instances(running.url)] == ["ready"], PLACE_SECONDS, "it is loaded"
+        )
+        yield running
+
+
+def assert_cache_hit(opened: RunningAgent, engine: str) -> None:
+    assert [seat["engine"] for each in instances(opened.url) for seat in each["seats"]] == [engine]
+    response = httpx.post(f"{opened.url}/v1/completions", json=EXPECTED["request"], timeout=200)
+    assert response.status_code == 200, response.text
+    if IS_EXACT:  # recorded on a CPU; Metal rounds differently
+        assert response.json()["choices"][0]["text"] == EXPECTED["completions"][engine]
+        assert response.json()["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+
+
+def test_identity_settings_loads_and_prefix_cache_are_kept(opened: RunningAgent) -> None:
+    for key in ("node_id", "mesh_id", "name"):
+        assert opened.started[key] == EXPECTED[key]
+    assert list(AddressBook(opened.home / "address-book.json").entries()) == [EXPECTED["peer"]]
+    (instance,) = instances(opened.url)
+    assert (instance["model_id"], instance["placement"]["context_tokens"]) == (MODEL, 384)
+    assert_cache_hit(opened, "mlx")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("llama_cpp") is None, reason="it needs llama.cpp")
+def test_the_prefix_cache_of_llama_cpp_is_kept(opened: RunningAgent) -> None:
+    for command in (("unload", MODEL), ("load", MODEL, "--engine", "llama")):
+        done = meshinfer(*command, home=opened.home)
+        assert done.returncode == 0, done.stderr
+    assert_cache_hit(opened, "llama")
