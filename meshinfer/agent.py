@@ -80,8 +80,9 @@ from meshinfer.topology.graph import Topology, quantise
 from meshinfer.transport.addresses import dialable_hosts, port_of
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.home_lock import note_api, one_agent
+from meshinfer.transport.invitation import stored_addresses
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
-from meshinfer.transport.mesh_key import load_or_make, remember
+from meshinfer.transport.mesh_key import OwnMesh, load_or_make, remember
 from meshinfer.transport.origin_channel import open_origin_channel
 from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.router import Router
@@ -278,6 +279,7 @@ async def run_agent(
                 nursery.start_soon(devices.run, name="devices")
                 await nursery.start(transport.run, name="transport")
                 await nursery.start(mesh.run, name="mesh")
+                nursery.start_soon(_follow_invitations, mesh, settings, membership, name="invitations")
                 nursery.start_soon(serving.run, name="serving")
                 nursery.start_soon(backend.pulls.run, name="pulls")
                 nursery.start_soon(spreading.run, name="shares")
@@ -350,6 +352,17 @@ async def _measure(settings: Settings) -> MachineFacts:
         limit_follows=settings.memory_limit_follows,
         limit_share=settings.memory_limit_share,
     )
+
+
+async def _follow_invitations(mesh: Mesh, settings: Settings, membership: OwnMesh) -> None:
+    """Pass on the addresses that came with the join code, and those that `meshinfer join` stores at any time."""
+    known = None
+    while True:
+        stored = await trio.to_thread.run_sync(stored_addresses, settings.home, membership.key.mesh_id)
+        if stored != known:
+            addresses, _ = known = stored
+            mesh.invite(dict.fromkeys((*membership.addresses, *addresses)))
+        await sleep_to_tick(LOOK_AROUND_SECONDS)
 
 
 async def _report_changes(mesh: Mesh, on_change: Callable[[Topology, frozenset[NodeId]], None]) -> None:

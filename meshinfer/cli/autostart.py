@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from meshinfer.models.catalogue import alias_of, open_alias
 from meshinfer.models.pull import is_path
 from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.transport.home_lock import agent_runs, api_of
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 
 
 def provide_agent(api: str | None, home: Path | None, api_key: str) -> str:
@@ -49,7 +51,8 @@ def _expects_others(home: Path) -> bool:
     if api_of(home):
         return False
     settings = settings_of(home)
-    if settings.peers or settings.mesh_key_file or AddressBook(home / "address-book.json").entries():
+    is_invited = "@" in os.environ.get(JOIN_CODE_VARIABLE, "")
+    if settings.peers or settings.mesh_key_file or is_invited or AddressBook(home / "address-book.json").entries():
         return True
     return _has_new_code(home)
 

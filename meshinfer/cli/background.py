@@ -121,9 +121,9 @@ def restart_agent(home: Path) -> str:
         return _start(home, environment)
 
 
-def await_others(url: str, api_key: str) -> list[str]:
-    """The names of the other nodes, as soon as a new agent has found one. Empty after `DISCOVERY_SECONDS` without any."""
-    deadline, own = time.monotonic() + DISCOVERY_SECONDS, get(url, api_key, "/node_id")
+def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> list[str]:
+    """The names of the other nodes, as soon as a new agent has found one. Empty after `seconds` without any."""
+    deadline, own = time.monotonic() + seconds, get(url, api_key, "/node_id")
     with err.status("looking for other laptops …"):
         while len(nodes := get(url, api_key, "/topology")["nodes"]) < 2 and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)

@@ -1,8 +1,9 @@
-"""`meshinfer join` and `meshinfer invite`: write and read the join code of a home."""
+"""`meshinfer join` and `meshinfer invite`: store and print an invitation to a mesh."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -10,53 +11,85 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, Refused
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, out, print_json, with_home
 from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
-from meshinfer.transport.home_lock import agent_runs
+from meshinfer.transport.home_lock import agent_runs, api_of, last_port
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+_SECONDS_PER_ADDRESS = 3.0
+"""How much longer `join` waits for each address of an invitation: the agent dials them in turn."""
 
 
 def join(
     code: Annotated[
         list[str],
         typer.Argument(
-            metavar="CODE", help="The code that `meshinfer up` or `meshinfer invite` shows on another laptop."
+            metavar="CODE",
+            help="The code that `meshinfer up` or `meshinfer invite` shows on another laptop, with or without its addresses.",
         ),
     ],
     home: HomeOption = None,
 ) -> None:
     """Join a mesh. Needed once on each laptop. An idle agent in the background moves to that mesh at once."""
-    from meshinfer.cli.background import api_key_of, await_others, is_busy, restart_agent, runs_in_background
+    from meshinfer.cli.background import is_busy, restart_agent, runs_in_background
     from meshinfer.transport import mesh_key
 
     place = home_or_default(home).absolute()
     before = None
     with suppress(BadInput):  # a damaged file is replaced
         before = mesh_key.remembered_code(place)
-    joined = mesh_key.join(place, " ".join(code)).code
-    is_known = before is not None and joined is not None and before.reveal() == joined.reveal()
+    joined = mesh_key.join(place, " ".join(code))
+    assert joined.code is not None
     warn_of_wsl_nat()
+    if (url := api_of(place)) and _follows_invitations(url, place, joined.code.reveal()):
+        err.print("Stored. The running agent is already in this mesh.")
+        _report_others(url, home, joined.addresses)
+        return
     overriding = _overriding_mesh(place)
     moves = runs_in_background(place) and not overriding
     if moves and not is_busy(place):
         err.print("Stored. Restarting the agent in the background, so that it joins this mesh.")
-        others = await_others(restart_agent(place), api_key_of(place))
-        alone = "No other laptop of this mesh answers yet. If one runs, `meshinfer doctor` looks for the cause."
-        err.print(f"Joined {', '.join(others)}." if others else with_home(alone, home), soft_wrap=True)
+        _report_others(restart_agent(place), home, joined.addresses)
         return
     err.print(with_home("Stored. From now on `meshinfer up` and `meshinfer run` join this mesh.", home), soft_wrap=True)
     if overriding:
         warning = f"The agent uses another mesh as long as {overriding} is set."
-    elif agent_runs(place) and not is_known:
+    elif agent_runs(place) and before != joined.code:
         until = "`meshinfer restart`, because it is serving requests" if moves else "it is restarted"
         warning = f"The running agent stays in its mesh until {until}."
     else:
         return
     err.print(with_home(warning, home), style="yellow", soft_wrap=True)
+
+
+def _follows_invitations(url: str, home: Path, code: str) -> bool:
+    """Whether the agent is in the mesh of `code`, and of a release that dials stored addresses."""
+    from meshinfer.cli.agent_client import post
+    from meshinfer.cli.background import api_key_of
+
+    try:
+        own = post(url, api_key_of(home), "/invitation", {})
+    except MeshinferError:
+        return False
+    return own["join_code"] == code and "invitation" in own
+
+
+def _report_others(url: str, home: Path | None, addresses: Sequence[str]) -> None:
+    from meshinfer.cli.background import DISCOVERY_SECONDS, api_key_of, await_others
+    from meshinfer.transport.invitation import UNANSWERED_ADVICE
+
+    seconds = DISCOVERY_SECONDS + _SECONDS_PER_ADDRESS * len(addresses)
+    if others := await_others(url, api_key_of(home_or_default(home)), seconds):
+        text = f"Joined {', '.join(others)}."
+    elif addresses:
+        text = f"No laptop of this mesh answers at {', '.join(addresses)} yet; the agent keeps trying. {UNANSWERED_ADVICE}."
+    else:
+        text = "No other laptop of this mesh answers yet. If one runs, `meshinfer doctor` looks for the cause."
+    err.print(Text(with_home(text, home)), soft_wrap=True)
 
 
 def _overriding_mesh(home: Path) -> str:
@@ -73,9 +106,22 @@ def _overriding_mesh(home: Path) -> str:
     return next((name for name, value in given.items() if value), "")
 
 
-def invite(home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """Print this mesh's join code and the commands for other laptops."""
+def invite(
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--address",
+            metavar="HOST[:PORT]",
+            help="Use this instead of the laptop's own addresses, such as a host name or a forwarded port. Can be repeated.",
+        ),
+    ] = None,
+) -> None:
+    """Print this mesh's join code and the commands for other laptops, with this laptop's addresses."""
     from meshinfer.transport import mesh_key
+    from meshinfer.transport.addresses import port_of
+    from meshinfer.transport.invitation import format_invitation
 
     place = home_or_default(home)
     code = mesh_key.remembered_code(place)
@@ -86,11 +132,50 @@ def invite(home: HomeOption = None, as_json: JsonOption = False) -> None:
     if os.environ.get(mesh_key.JOIN_CODE_VARIABLE):
         warning = f"{mesh_key.JOIN_CODE_VARIABLE} is set, so `meshinfer up` uses that code instead of this one."
         err.print(with_home(warning, home), style="yellow", soft_wrap=True)
+    own = own_addresses(place)
+    addresses = [_with_port(each, port_of(own)) for each in address] if address else own
     if as_json:
-        print_json({"join_code": code.reveal()})
+        more = {"invitation": format_invitation(code.reveal(), addresses), "addresses": addresses} if addresses else {}
+        print_json({"join_code": code.reveal(), **more})
     else:
-        print_invitation(code.reveal())
+        print_invitation(code.reveal(), addresses)
+        if not agent_runs(place):
+            then = "others can join" if addresses else "this line also has its addresses"
+            err.print(
+                with_home(f"No agent runs here. After `meshinfer up`, {then}.", home), style="dim", soft_wrap=True
+            )
     warn_of_wsl_nat()
+
+
+def own_addresses(home: Path) -> tuple[str, ...]:
+    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
+    from meshinfer.cli.agent_client import get
+    from meshinfer.cli.background import api_key_of
+    from meshinfer.transport.addresses import dialable_hosts, format_address
+    from meshinfer.transport.invitation import inviting_addresses
+
+    if url := api_of(home):
+        with suppress(MeshinferError):
+            api_key = api_key_of(home)
+            return inviting_addresses(
+                get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["addresses"]
+            )
+    with suppress(BadInput, ValueError):  # invalid settings must not hide the code
+        settings = settings_of(home)
+        if port := settings.listen_port or last_port(home):
+            hosts = dialable_hosts((settings.listen_host,), include_loopback=False)
+            return inviting_addresses(format_address(host, port) for host in hosts)
+    return ()
+
+
+def _with_port(text: str, port: int) -> str:
+    from meshinfer.transport.addresses import format_address
+    from meshinfer.transport.invitation import read_address
+
+    if address := read_address(text) or read_address(format_address(text.strip("[]"), port)):
+        return address
+    expected = "HOST or HOST:PORT" if port else "HOST:PORT, because no agent has run here yet"
+    raise BadInput(f"--address {text[:120]!r} is not an address", expected=expected)
 
 
 def warn_of_wsl_nat() -> None:
@@ -99,11 +184,13 @@ def warn_of_wsl_nat() -> None:
         err.print(Text(f"{WSL_NAT[0].upper()}{WSL_NAT[1:]}.", style="yellow"), soft_wrap=True)
 
 
-def print_invitation(code: str) -> None:
+def print_invitation(code: str, addresses: Sequence[str] = ()) -> None:
     """Print the code and the commands for other laptops. Lines are not wrapped, so that they can be copied."""
+    from meshinfer.transport.invitation import format_invitation
+
     for label, text in (
         ("Join code", code),
-        ("On every other laptop, once", f"meshinfer join {code}"),
+        ("On every other laptop, once", f"meshinfer join {format_invitation(code, addresses)}"),
         ("and then", "meshinfer up"),
     ):
         out.print(Text(f"{label:<30}", style="dim") + Text(text), soft_wrap=True)

@@ -96,7 +96,7 @@ def up(
             metavar="FILE",
             exists=True,
             dir_okay=False,
-            help="A file with a join code, for automated deployments (also: MESHINFER_JOIN_CODE).",
+            help="A file with a join code or an invitation, for automated deployments (also: MESHINFER_JOIN_CODE).",
         ),
     ] = None,
     open_mesh: Annotated[
@@ -625,8 +625,10 @@ def _show_started(started: Started, settings: Settings, *, as_json: bool) -> Non
     table.add_row(Text("Mesh", style="dim"), _mesh_words(started, "" if invites else f"meshinfer invite{option}"))
     out.print(table)
     if invites and started.join_code is not None:
+        from meshinfer.transport.invitation import inviting_addresses
+
         out.print()
-        print_invitation(started.join_code)
+        print_invitation(started.join_code, inviting_addresses(started.addresses))
     if settings.api_key and not settings.api_without_key and out.is_terminal:  # the link is a secret, too
         out.print()
         print_sign_in_link(started.api_url, settings.api_key)

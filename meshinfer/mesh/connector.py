@@ -17,6 +17,7 @@ from meshinfer.mesh.dial_plan import Dial, DialPlan
 from meshinfer.mesh.neighbours import Wanted
 from meshinfer.mesh.routes import Routes
 from meshinfer.transport.base import Transport
+from meshinfer.transport.invitation import UNANSWERED_ADVICE
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +122,7 @@ class Connector:
                 for address in dial.addresses:
                     # The node may have connected to us in the meantime.
                     reached = dial.node in self._direct_peers() or await self._dial_address(
-                        address, dial.node, named=dial.node is None
+                        address, dial.node, named=dial.node is None and not dial.is_invitation
                     )
                     if reached:
                         break
@@ -130,6 +131,13 @@ class Connector:
             self.reconsider()
         if not reached and dial.node is not None:
             self._on_unreachable(dial.node)
+        elif not reached and dial.is_invitation:
+            self._report_unanswered(dial.addresses)
+
+    def _report_unanswered(self, invited: tuple[str, ...]) -> None:
+        if not self._transport.peers() and not self._reported.issuperset(invited):
+            self._reported.update(invited)
+            log.warning("no laptop of this mesh answers at %s yet. %s", ", ".join(invited), UNANSWERED_ADVICE)
 
     async def _dial_address(self, address: str, expected: NodeId | None, *, named: bool = False) -> bool:
         """`named`: the user supplied this address, so a failure is logged as a warning."""

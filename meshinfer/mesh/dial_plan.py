@@ -40,6 +40,7 @@ class Dial:
     node: NodeId | None
     """None: any node may answer, since the user supplied only the address."""
     addresses: tuple[str, ...]
+    is_invitation: bool = False
 
 
 @dataclass(slots=True)
@@ -61,6 +62,8 @@ class DialPlan:
         self._own, self._own_addresses, self._rng = own, own_addresses, rng
         self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)
         """User-supplied addresses, each with the node that last answered there."""
+        self._invited: tuple[str, ...] = ()
+        """The addresses of an invitation. Unlike seeds they are alternatives, and most of them usually fail."""
         self._addresses: dict[NodeId, dict[str, None]] = {}
         """Addresses by node; the one that worked last comes first. The most recently learnt node is at the end."""
         self._back_offs: dict[str, _BackOff] = {}
@@ -90,6 +93,17 @@ class DialPlan:
             self._back_offs.pop(address, None)
             if self._own > node:
                 self._back_offs[address] = _BackOff(now, now + COURTESY_SECONDS)
+
+    def invite(self, addresses: Iterable[str]) -> None:
+        """Dial these addresses in turn, from now on, while no connected node has one of them."""
+        own_addresses = set(self._own_addresses())
+        self._invited = tuple(address for address in addresses if address not in own_addresses)
+        for address in self._invited:
+            self._back_offs.pop(address, None)
+
+    def unreached_invitation(self, connected: Collection[NodeId]) -> tuple[str, ...]:
+        is_reached = any(address in self._addresses.get(node, ()) for address in self._invited for node in connected)
+        return () if is_reached else self._invited
 
     def proven(self, node: NodeId) -> str | None:
         """The address at which `node` was last reached from here. The node itself may not know it, for example behind a
@@ -131,6 +145,10 @@ class DialPlan:
             if seed not in self._busy and self._may_try(seed, now):
                 self._busy.add(seed)
                 dials.append(Dial(None, (seed,)))
+        invited = self.unreached_invitation(connected)
+        if self._busy.isdisjoint(invited) and (ready := tuple(each for each in invited if self._may_try(each, now))):
+            self._busy.add(ready[0])
+            dials.append(Dial(None, ready, is_invitation=True))
         dials += self._due_among(wanted.neighbours, connected, now, len(wanted.neighbours))
         strangers_busy = sum(node in self._busy for node in wanted.strangers)
         free_slots = max(0, wanted.strangers_at_once - strangers_busy)
@@ -162,6 +180,7 @@ class DialPlan:
             for address in self._addresses.get(node, ())
         ]
         waiting += [seed for seed in self.unreached_seeds(connected) if seed not in self._busy]
+        waiting += self.unreached_invitation(connected)
         times = (self._back_offs[address].not_before for address in waiting if address in self._back_offs)
         return min((time for time in times if time > now), default=float("inf"))
 

@@ -261,6 +261,11 @@ class Mesh:
         """The data path has lost `node`: a channel to it broke, or its step was late. It is pinged at once."""
         self._driver.tell(Blamed(node))
 
+    def invite(self, addresses: Iterable[str]) -> None:
+        """Dial the addresses of an invitation, in place of those of the previous one."""
+        self._dial_plan.invite(addresses)
+        self._connector.reconsider()
+
     def members(self) -> tuple[MemberReport, ...]:
         """All other known nodes, sorted by id; dead and left ones for some minutes."""
         now = trio.current_time()
@@ -537,7 +542,7 @@ class Mesh:
         plan, connected = self._dial_plan, self._transport.peers()
         failing = plan.failing(trio.current_time()) - connected
         missing = failing.union(self.doubtful(), self._own_card.card.blocked)
-        return [*plan.unreached_seeds(connected), *plan.addresses(missing)]
+        return [*plan.unreached_seeds(connected), *plan.unreached_invitation(connected), *plan.addresses(missing)]
 
     def _reached_addresses(self) -> list[str]:
         return self._dial_plan.addresses(self._transport.peers())

@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.3
 """How long a starting agent waits for the lock: `agent_runs`, called by commands, holds it briefly."""
+LAST_PORT = "agent.port"
+"""File in the home with the port of the last start."""
 
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
 
@@ -123,6 +125,15 @@ def models_of(home: Path) -> Path | None:
     except OSError:
         return None
     return Path(noted) if noted and agent_runs(home) else None
+
+
+def last_port(home: Path) -> int:
+    """The port that the agent took at its last start, and takes again if it is free; 0 if that is unknown."""
+    try:
+        text = (home / LAST_PORT).read_text("ascii")[:8].strip()
+    except (OSError, ValueError):
+        return 0
+    return int(text) if text.isdecimal() and 1024 <= int(text) < 65536 else 0
 
 
 def _note(path: Path, text: str) -> None:

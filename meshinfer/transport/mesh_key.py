@@ -4,7 +4,7 @@
 have 6 × log2 7772 = 77.5 bits (of the list's 7776 words, four contain a hyphen and are not used). That is too
 many to search even without the key stretching below, so a seventh word would add nothing. `meshinfer up` on
 the first laptop creates the code and stores it once it serves, because it shows the code only then.
-`meshinfer join CODE` stores it on every other laptop.
+`meshinfer join CODE` stores it on every other laptop. Wherever a code is accepted, it may have addresses (`invitation`).
 
 **Mesh key.** scrypt of the code (32 MiB, about 0.1 s, once per start). The mesh id and the membership proofs
 that dialled nodes see are derived from the key; scrypt makes it slow to test guesses of the code against them.
@@ -25,6 +25,7 @@ import os
 import re
 import secrets
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
@@ -33,6 +34,7 @@ from typing import Literal, NoReturn
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.system.privacy import exposure
+from meshinfer.transport.invitation import split_invitation, store_addresses
 from meshinfer.transport.secret_files import MAX_SECRET_BYTES, read_secret, write_secret
 
 log = logging.getLogger(__name__)
@@ -85,14 +87,21 @@ def parse_join_code(text: str, *, suggest: bool = False) -> JoinCode:
     """Parse a code as people type it: in any case, with any separators.
 
     Args:
-        text: what was typed.
+        text: what was typed; it may be a whole invitation.
         suggest: whether the error may suggest corrections of a mistyped word; only for the person who types.
 
     Raises:
         BadInput: a word is not in the list, or the number of words is not six. The message repeats nothing of `text`,
             because messages are logged and a code with one typing mistake, or without its dashes, is almost the secret.
     """
-    words = tuple(re.findall(r"[^\W\d_]+", text[:MAX_SECRET_BYTES].casefold()))
+    typed, _ = split_invitation(text)
+    with suppress(BadInput):  # a line break may have split a word
+        return _parse_words("".join(typed.split()), suggest=False)
+    return _parse_words(typed, suggest=suggest)
+
+
+def _parse_words(text: str, *, suggest: bool) -> JoinCode:
+    words = tuple(re.findall(r"[^\W\d_]+", text))
     known = frozenset(word_list())
     for position, word in enumerate(words[:WORDS_PER_CODE], start=1):
         if word not in known:
@@ -158,6 +167,8 @@ class OwnMesh:
     """None: the mesh is open."""
     source: Literal["made", "home", "file", "environment", "open"]
     """made: the code is new. The caller must store it with `remember` and show it to the user."""
+    addresses: tuple[str, ...] = ()
+    """Those that came with the code, if it was given as an invitation."""
 
 
 def load_or_make(
@@ -174,9 +185,9 @@ def load_or_make(
     if open_mesh:
         return OwnMesh(MeshKey.open_mesh(), None, "open")
     if key_file is not None:
-        return _member(_code_in_file(key_file), "file")
+        return _invited(_read_key_file(key_file), str(key_file), "file")
     if named := environment.get(JOIN_CODE_VARIABLE, "").strip():
-        return _member(_parse(named, JOIN_CODE_VARIABLE), "environment")
+        return _invited(named, JOIN_CODE_VARIABLE, "environment")
     if (remembered := remembered_code(home)) is not None:
         return _member(remembered, "home")
     return _member(new_join_code(), "made")
@@ -195,14 +206,17 @@ def remember(home: Path, made: OwnMesh) -> None:
 
 
 def join(home: Path, text: str) -> OwnMesh:
-    """Store the code in `text` in place of any other, for `meshinfer join CODE`.
+    """Store the code and any addresses in `text` in place of others, for `meshinfer join CODE`.
 
     Raises:
         BadInput: `text` is not a join code.
     """
     code = parse_join_code(text, suggest=True)
     write_secret(home / _CODE_FILE, f"{code.reveal()}\n".encode(), replace=True)
-    return _member(code, "home")
+    joined = OwnMesh(MeshKey.from_join_code(code), code, "home", split_invitation(text)[1])
+    if joined.addresses:
+        store_addresses(home, joined.key.mesh_id, joined.addresses)
+    return joined
 
 
 def remembered_code(home: Path) -> JoinCode | None:
@@ -215,11 +229,16 @@ def remembered_code(home: Path) -> JoinCode | None:
     return None if content is None else _parse(decode_text(content), str(home / _CODE_FILE))
 
 
-def _member(code: JoinCode, source: Literal["made", "home", "file", "environment"]) -> OwnMesh:
+def _member(code: JoinCode, source: Literal["made", "home"]) -> OwnMesh:
     return OwnMesh(MeshKey.from_join_code(code), code, source)
 
 
-def _code_in_file(path: Path) -> JoinCode:
+def _invited(text: str, place: str, source: Literal["file", "environment"]) -> OwnMesh:
+    code = _parse(text, place)
+    return OwnMesh(MeshKey.from_join_code(code), code, source, split_invitation(text)[1])
+
+
+def _read_key_file(path: Path) -> str:
     try:
         with path.open("rb") as file:
             content = file.read(MAX_SECRET_BYTES)
@@ -231,7 +250,7 @@ def _code_in_file(path: Path) -> JoinCode:
         log.warning(
             "%s can be read by every user of this machine; run `%s` unless that is meant", path, exposed.command
         )
-    return _parse(decode_text(content), str(path))
+    return decode_text(content)
 
 
 def _parse(text: str, place: str) -> JoinCode:

@@ -104,6 +104,7 @@ async def test_the_join_code_is_only_for_those_who_may_use_the_api(tmp_path: Pat
     async with running(tmp_path) as server:
         invitation = (await server.http("POST", "/invitation")).json()
         assert invitation["command"] == f"meshinfer join {server.backend.join_code()}"
+        assert invitation["invitation"] == f"{server.backend.join_code()}@192.0.2.1:4001"
         assert {len(row) for row in invitation["qr"]} == {len(invitation["qr"])}
     async with running(tmp_path, api_host="0.0.0.0", api_without_key=True) as server:
         local = Server(server.backend, server.url.replace("0.0.0.0", "127.0.0.1"))

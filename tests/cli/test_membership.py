@@ -62,3 +62,25 @@ def test_invite_without_a_mesh_says_how_to_create_one(tmp_path: Path):
     assert result.exit_code == 1
     assert result.stdout == ""
     assert "meshinfer up" in result.stderr
+
+
+def test_invite_names_the_address_of_the_next_start(tmp_path: Path):
+    run(tmp_path, "join", code := new_join_code().reveal())
+    (tmp_path / "agent.port").write_text("41065\n", encoding="utf-8")
+    run(tmp_path, "config", "set", "listen_host", "127.0.0.1")
+
+    invited = run(tmp_path, "invite")
+
+    assert [line.split()[-1] for line in invited.stdout.splitlines()] == [code, f"{code}@127.0.0.1:41065", "up"]
+    assert "No agent runs" in invited.stderr
+
+
+def test_given_addresses_replace_the_own_ones(tmp_path: Path):
+    run(tmp_path, "join", new_join_code().reveal())
+    assert "HOST:PORT" in run(tmp_path, "invite", "--address", "mac.example").stderr
+    (tmp_path / "agent.port").write_text("41065\n", encoding="utf-8")
+
+    invited = run(tmp_path, "invite", "--json", "--address=mac.example", "--address=fd00::1", "--address=10.0.0.1:80")
+
+    assert json.loads(invited.stdout)["addresses"] == ["mac.example:41065", "[fd00::1]:41065", "10.0.0.1:80"]
+    assert run(tmp_path, "invite", "--address", "http://mac/").exit_code == 1

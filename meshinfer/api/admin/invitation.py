@@ -17,6 +17,7 @@ from meshinfer.api.errors import Forbidden
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.config import Settings
 from meshinfer.transport.addresses import dialable_hosts, format_address
+from meshinfer.transport.invitation import format_invitation, inviting_addresses
 from meshinfer.transport.mesh_key import JoinCode
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
@@ -30,7 +31,7 @@ class InvitationApi(Endpoints):
 
     @route("POST", "/invitation", answer=InvitationAnswer)
     async def _invite(self, request: Request) -> Response:
-        """The code, the command for another machine, and that command as the rows of a QR code."""
+        """The code, alone and with this node's addresses, and the command for another machine, also as the rows of a QR code."""
         del request
         if self._open_to_all:
             raise Forbidden(
@@ -40,10 +41,20 @@ class InvitationApi(Endpoints):
         code = self._backend.join_code()
         if code is None:
             return JSONResponse({"join_code": None, "command": "meshinfer up --open", "qr": []})
-        command = f"meshinfer join {code}"
-        rows = ["".join("1" if dark else "0" for dark in row) for row in segno.make_qr(command).matrix]
+        own_card = self._backend.topology().by_id.get(self._backend.node_id)
+        addresses = await trio.to_thread.run_sync(inviting_addresses, own_card.addresses if own_card else ())
+        invitation = format_invitation(code, addresses)
+        qr = await trio.to_thread.run_sync(segno.make_qr, f"meshinfer join {invitation}")
+        rows = ["".join("1" if dark else "0" for dark in row) for row in qr.matrix]
         installs = await trio.to_thread.run_sync(_install_commands, code)
-        answer = {"join_code": code, "command": command, "qr": rows, "install_commands": installs}
+        answer = {
+            "join_code": code,
+            "command": f"meshinfer join {code}",
+            "invitation": invitation,
+            "addresses": addresses,
+            "qr": rows,
+            "install_commands": installs,
+        }
         return JSONResponse(answer, headers={"cache-control": "no-store"})
 
 

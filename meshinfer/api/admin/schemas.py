@@ -203,9 +203,11 @@ class DeletedModel(TypedDict):
 
 
 class InvitationAnswer(TypedDict):
-    """`qr` has the rows of a QR code, with `1` for dark."""
+    """`invitation` is the join code with `addresses`. `qr` has the rows of a QR code, with `1` for dark."""
 
     join_code: str | None
     command: str
+    invitation: NotRequired[str]
+    addresses: NotRequired[list[str]]
     install_commands: NotRequired[list[str]]
     qr: list[str]

@@ -27,7 +27,7 @@ export function AddNode({ atOnce }) {
   const joined = invitation ? Object.keys(nodes).filter((id) => !before.current.includes(id)) : [];
   return html`<section>
     <h2>Add a node</h2>
-    <p>Another laptop in this network adds its memory to the mesh.</p>
+    <p>Another laptop in this network or VPN adds its memory to the mesh.</p>
     ${!invitation && html`<button type="button" class="primary" onClick=${show}>Show the join code</button>`}
     <${Problem} ...${failure} fix=${failure?.error.code === "forbidden" ? { copy: "meshinfer invite" } : undefined} />
     ${
@@ -40,7 +40,7 @@ export function AddNode({ atOnce }) {
             : html`<p>This mesh is open: every node in the network may join.</p>`
         }
         <p>On the other laptop, with meshinfer installed:</p>
-        <${Code} language="sh" text=${invitation.join_code ? `${invitation.command}\nmeshinfer up` : invitation.command} />
+        <${Code} language="sh" text=${invitation.join_code ? `meshinfer join ${invitation.invitation}\nmeshinfer up` : invitation.command} />
         <details>
           <summary>Install it there without internet</summary>
           <p>Run <code>meshinfer share</code> on this node. Then type the line that it prints on the other laptop.</p>

@@ -101,7 +101,7 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
         return []  # that finding has the cause
     do = (
         "if others run in this network, compare `meshinfer invite` on both; networks that filter multicast, as many "
-        "guest networks do, need `meshinfer up --peer HOST:PORT` once, with the address that the other one prints"
+        "guest networks do, need its whole `meshinfer join` line, with the addresses, or `meshinfer up --peer HOST:PORT`"
     )
     if tunnels:
         do = f"if others run in this network, switch off the VPN ({', '.join(tunnels)}): many block it. Or {do}"

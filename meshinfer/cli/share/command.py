@@ -8,6 +8,7 @@ import shutil
 import sysconfig
 import tempfile
 from contextlib import suppress
+from functools import partial
 from importlib import resources
 from pathlib import Path
 from typing import Annotated
@@ -17,11 +18,11 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.join import warn_of_wsl_nat
+from meshinfer.cli.join import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.programs import user_shell
-from meshinfer.transport.mesh_key import load_or_make
+from meshinfer.transport.mesh_key import OwnMesh, load_or_make
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -56,13 +57,14 @@ def share(
     from meshinfer.system.local_network import firewall_hint
     from meshinfer.transport.addresses import dialable_hosts, format_address
 
-    code = load_or_make(home_or_default(home)).code  # without a mesh, a new one for this run
-    assert code is not None
-    path = share_path(code)
+    place = home_or_default(home)
+    mesh = load_or_make(place)  # without a mesh, a new one for this run
+    assert mesh.code is not None
+    path = share_path(mesh.code)
     with tempfile.TemporaryDirectory(prefix="meshinfer-share-") as scratch:
         _prepare(Path(scratch))
         try:
-            server = ShareServer((host, port), Path(scratch), _python(), _tell_done, path)
+            server = ShareServer((host, port), Path(scratch), _python(), partial(_tell_done, place, mesh), path)
         except OSError as error:
             in_use = error.errno == errno.EADDRINUSE
             raise BadInput(
@@ -144,5 +146,12 @@ def _show(addresses: list[str]) -> None:
     err.print(Text("or open the address in its browser and copy the line. Ctrl-C ends this.", style="dim"))
 
 
-def _tell_done(address: str) -> None:
-    err.print(f"{address} has all files. `meshinfer invite` shows the code with which it joins.")
+def _tell_done(home: Path, mesh: OwnMesh, address: str) -> None:
+    """The invitation is shown only on this terminal: the files travel unencrypted, and other output may be a log."""
+    from meshinfer.transport.invitation import format_invitation
+
+    if mesh.code is None or mesh.source == "made" or not err.is_terminal:
+        err.print(f"{address} has all files. `meshinfer invite` shows the code with which it joins.")
+        return
+    err.print(f"{address} has all files. It joins with:")
+    err.print(Text(f"meshinfer join {format_invitation(mesh.code.reveal(), own_addresses(home))}"), soft_wrap=True)

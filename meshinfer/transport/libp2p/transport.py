@@ -56,6 +56,7 @@ from meshinfer.transport.base import (
     TransportStatistics,
 )
 from meshinfer.transport.calls import CallLine, CallServer, check_request
+from meshinfer.transport.home_lock import LAST_PORT, last_port
 from meshinfer.transport.libp2p.connections import (
     Admission,
     Connections,
@@ -79,8 +80,6 @@ from meshinfer.transport.shared_port import SharedPort
 
 log = logging.getLogger(__name__)
 
-LAST_PORT = "agent.port"
-"""File in the home with the port of the last start."""
 CALLS = TProtocol("/meshinfer/calls/1")
 GOSSIP_EVENTS = 256
 """Buffered gossip events. Further gossip is dropped and counted; it would be stale by the time it is read."""
@@ -245,7 +244,7 @@ class Libp2pTransport:
         if settings.listen_port:
             return await open_listeners(settings.listen_host, settings.listen_port)
         note = settings.home / LAST_PORT
-        last = _read_port(note)
+        last = last_port(settings.home)
         listeners: Sequence[trio.SocketListener] = ()
         if last:
             try:
@@ -486,15 +485,6 @@ class _Notifee(INotifee):
     async def listen(self, network: INetwork, multiaddr: Multiaddr) -> None: ...
 
     async def listen_close(self, network: INetwork, multiaddr: Multiaddr) -> None: ...
-
-
-def _read_port(note: Path) -> int:
-    """0 if the file is missing or invalid."""
-    try:
-        text = note.read_text("ascii")[:8].strip()
-    except (OSError, ValueError):
-        return 0
-    return int(text) if text.isdecimal() and 1024 <= int(text) < 65536 else 0
 
 
 def _make_swarm(keys: KeyPair, own_id: ID, admission: Admission) -> Swarm:

@@ -271,7 +271,7 @@ def test_the_invitation_notices_the_new_node(start_node: Callable[..., Any], ope
     node = start_node()
     with open_page(node, "#/connect") as page:
         page.get_by_role("button", name="Show the join code").click()
-        expect(page.get_by_text(f"meshinfer join {node.backend.join_code()}")).to_be_visible()
+        expect(page.get_by_text(f"meshinfer join {node.backend.join_code()}@192.0.2.1:4001")).to_be_visible()
         expect(page.get_by_role("img", name="QR code of the join command")).to_be_visible()
         node.backend.warned.append(
             Warned("another mesh (f00d) is nearby; run `meshinfer join <b>`", time.time(), time.time())
