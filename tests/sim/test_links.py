@@ -20,7 +20,7 @@ from meshinfer.mesh.announcement import sign
 from meshinfer.mesh.gossip import MAX_ANNOUNCED_LINKS, Gossip
 from meshinfer.mesh.links.far_links import MAX_WANTED, FarLinks
 from meshinfer.mesh.links.probe_plan import BURSTS_SECONDS
-from meshinfer.mesh.links.prober import LinkProber
+from meshinfer.mesh.links.prober import FAILOVER_SECONDS, LinkProber
 from meshinfer.mesh.neighbours import most_wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.view import View
@@ -234,6 +234,26 @@ def test_no_bandwidth_probe_while_a_runner_works_at_either_end() -> None:
         sim.cards[A].update(seats=())
         await sim.wait(lambda: is_measured(sim, bandwidth=True), 60)
         del probes
+
+    measure(uniform(FAST), scenario)
+
+
+def test_no_bandwidth_probe_during_a_failover() -> None:
+    async def scenario(sim: SimulatedMesh, _probes: SimProbes) -> None:
+        def has_bandwidth() -> bool:
+            return sim.meshes[A].topology().link_between[A, B].bandwidth_bytes_per_second > 0
+
+        await sim.start("n00")
+        sim.cards[A].update(seats=(SeatReport("i" * 16, 1, "p" * 32, 0, "ready", sessions=1),))
+        await sim.start("n01")
+        await sim.start("n02")
+        await trio.sleep(60)
+        sim.network.kill(NodeId("n02"))
+        await sim.wait(lambda: len(sim.meshes[A].topology().nodes) == 2, 30)
+        sim.cards[A].update(seats=(SeatReport("i" * 16, 2, "p" * 32, 0, "ready"),))
+        await trio.sleep(FAILOVER_SECONDS / 2)
+        assert not has_bandwidth()
+        await sim.wait(has_bandwidth, 60)
 
     measure(uniform(FAST), scenario)
 

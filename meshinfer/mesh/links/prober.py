@@ -17,6 +17,7 @@ answers the probes of other nodes. `far_links` handles links to nodes that are n
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
@@ -58,6 +59,8 @@ FALLBACK_SECONDS = 15.0
 """If the deciding end has not reported by then, the other end starts probing."""
 ARRIVALS_APART_SECONDS = 5.0
 """Minimum interval between two reports to one node about real frames."""
+FAILOVER_SECONDS = 10.0
+"""After the loss of a member, links to nodes with seats get no bursts for this long. Seats look idle while their sessions resume."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +119,7 @@ class LinkProber:
         self._offers = ProbeOffers(transport, channels, own_card, self._budget, bursting=lambda: self._bursting)
         self._jobs = 0
         self._bursting = False
+        self._failover_until = -math.inf
         self._probe_ended = trio.Event()
         """Set when a probe ends: its result is announced and the next probe started at once."""
         self._coordinate = OwnCoordinate(own_card, rng)
@@ -173,6 +177,8 @@ class LinkProber:
         gone = self._states.keys() - members
         for peer in gone:
             del self._states[peer]
+        if gone:
+            self._failover_until = now + FAILOVER_SECONDS
         self._coordinate.forget(gone)
         topology = self._topology()
         connected = self._transport.peers()
@@ -230,6 +236,7 @@ class LinkProber:
             and left >= LEAST_BULK_BYTES + (0 if is_first else int(REFRESH_SHARE * self._bytes_per_hour))
             and is_idle(self._own_card.card)
             and (card is None or is_idle(card))
+            and not (now < self._failover_until and (self._own_card.card.seats or (card and card.seats)))
         )
         job = next_job(state.paths, state.chosen, now, may_burst=may_burst)
         if job is not None:
