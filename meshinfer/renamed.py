@@ -376,6 +376,7 @@ RENAMED = {
     "models.sources:Source": "models.sources.choice:Source",
     "cli.piped_text:whole_question": "retired.cli:whole_question",
     "models.parts:PieceVerifier": "retired.model_files:PieceVerifier",
+    "models.pull_process:NICE": "retired.model_files:NICE",
     "models.parts:StoredPieces": "models.stored_pieces:StoredPieces",
     "models.parts:is_intact": "models.stored_pieces:is_intact",
     "models.parts:read_piece": "models.stored_pieces:read_piece",

@@ -22,7 +22,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.system.async_processes import read_lines, start_child, stop_child
-from meshinfer.system.priority import lower_priority
 from meshinfer.system.processes import (
     HUB_TOKEN_VARIABLES,
     PIPE,
@@ -39,8 +38,6 @@ LINE_SECONDS = 0.5
 """Minimum interval of progress lines within one step."""
 STOP_SECONDS = 5.0
 """Time for the process to stop before it is killed. A killed pull can be resumed too, but its own children keep running."""
-NICE = 10
-"""Inference has priority over the hashing of files."""
 _NO_UPDATE = "--no-update"
 _EXTRA = "--mesh-extra="
 _MAX_ERROR_CHARACTERS = 1024
@@ -122,7 +119,6 @@ def main(root: Path, what: str, *stage: str) -> None:
     """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
-    lower_priority(NICE)
 
     def show(moment: Progress) -> None:
         nonlocal shown, next_at

@@ -11,6 +11,9 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_pieces import StoredPieces
 from meshinfer.models.verification import VerifiedPieces
 
+NICE = 10
+"""The former priority of a pull. It starved on a busy machine."""
+
 
 class PieceVerifier:
     """Compares pieces with their checksums, each once as long as its file is unchanged."""
