@@ -529,6 +529,7 @@ RENAMED = {
     "retired:unpack_for_many_rows": "retired.cpu_kernels:unpack_for_many_rows",
     "retired:use_openblas": "retired.cpu_kernels:use_openblas",
     "serving.acquaintance:Acquaintance": "serving.placement.unseen_nodes:UnseenNodes",
+    "mesh.mesh:MAX_INBOUND_ADVICE": "mesh.unreached:MAX_NODES",
     "serving.blocked_ways:MAX_WAYS": "serving.seats.blocked_paths:MAX_PATHS",
     "serving.blocked_ways:BlockedWays": "serving.seats.blocked_paths:BlockedPaths",
     "serving.blocked_ways:FIRST_SECONDS": "serving.seats.blocked_paths:BLOCKED_SECONDS",

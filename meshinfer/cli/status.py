@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -159,7 +159,7 @@ def links_table(nodes: dict[str, Any]) -> Table:
         for source, node in nodes.items():
             for target in node["links"]:
                 table.add_row(
-                    f"{name_of(source, nodes)} → {name_of(target, nodes)}", round_trip(node["links"].get(target))
+                    f"{name_of(source, nodes)} → {name_of(target, nodes)}", round_trip(node["links"].get(target), nodes)
                 )
         return table
     names = [name_of(target, nodes) for target in nodes]
@@ -167,12 +167,12 @@ def links_table(nodes: dict[str, Any]) -> Table:
     for source, node in nodes.items():
         table.add_row(
             name_of(source, nodes),
-            *("·" if source == target else round_trip(node["links"].get(target)) for target in nodes),
+            *("·" if source == target else round_trip(node["links"].get(target), nodes) for target in nodes),
         )
     return table
 
 
-def round_trip(link: Any) -> str:
+def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
     """A link in a few characters: `~0.8 ms, 2.4 Gbit/s, 5% lost`. `~` marks estimates.
 
     This is the round trip of activations if it was measured, else that between the agents: twice `latency_us`.
@@ -185,6 +185,8 @@ def round_trip(link: Any) -> str:
         parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
     if link.get("loss"):
         parts.append(f"{link['loss']:.0%} lost")
+    if link.get("relay"):
+        parts.append(f"via {name_of(link['relay'], dict(nodes or {}))}")
     if link.get("degraded"):
         parts.append("degraded")
     if link.get("blocked"):

@@ -111,6 +111,8 @@ class PeerSeen:
     addresses: tuple[str, ...]
     platform: str = ""
     """As on its card. Earlier releases do not announce it."""
+    start: str = field(default="", compare=False)
+    """Changes with each announcement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +169,8 @@ def read_hint(own: Self, texts: dict[str, str], addresses: Iterable[str]) -> Hin
     if mesh_id != own.mesh_id:
         return AnotherMesh(mesh_id, NodeId(node_id), name)
     found = worth_dialling(addresses, ADDRESSES_PER_NODE)
-    return PeerSeen(NodeId(node_id), name, found, texts.get("platform", "")[:MAX_TEXT]) if found else None
+    platform, start = texts.get("platform", "")[:MAX_TEXT], texts.get("start", "")[:MAX_TEXT]
+    return PeerSeen(NodeId(node_id), name, found, platform, start) if found else None
 
 
 def _is_plain(text: str) -> bool:

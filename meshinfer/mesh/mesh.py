@@ -64,12 +64,13 @@ from meshinfer.mesh.membership_events import (
     StateChanged,
     SuspectedOurselves,
 )
-from meshinfer.mesh.neighbours import Wanted, wanted
+from meshinfer.mesh.neighbours import FULL_MESH_NODES, Wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import Pinger, PingerStatistics
 from meshinfer.mesh.routes import Routes, Routing
+from meshinfer.mesh.unreached import UnreachedNodes
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
-from meshinfer.system.local_network import REFUSED, inbound_cause
+from meshinfer.system.local_network import BLOCKED, REFUSED, no_path
 from meshinfer.topology.card import NodeCard, SeatState
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
@@ -95,7 +96,6 @@ RETURN_SECONDS = 6.0
 HOUSEKEEPING_SECONDS = 1.0
 """Interval for everything that only depends on time: announcements that expire, verdicts that age."""
 MAX_VERSIONS_TOLD = 16
-MAX_INBOUND_ADVICE = 64
 UPKEEP_SECONDS = 5.0
 """Interval at which this node's addresses are refreshed and the address book is written."""
 
@@ -209,8 +209,7 @@ class Mesh:
         self._returned_at: dict[NodeId, float] = {}
         self._other_versions: set[str] = set()
         """Builds of other nodes that were reported to the user."""
-        self._inbound_advice: dict[NodeId, str] = {}
-        """For announced nodes, the warning in case they cannot be dialled; empty once it was given."""
+        self._unreached, self._no_path = UnreachedNodes(), ""
         self._link_prober = self._make_link_prober(probes, rng) if probes is not None else None
         self._far_links = FarLinks(
             transport,
@@ -381,8 +380,6 @@ class Mesh:
         async for event in self._transport.events:
             match event:
                 case PeerConnected(peer):
-                    if peer in self._inbound_advice:  # its record outlives it, and its card has its own warning
-                        self._inbound_advice[peer] = ""
                     self._routes.connected(peer)
                     self._driver.tell(Connected(peer))
                     self._pinger.start(peer)
@@ -391,6 +388,7 @@ class Mesh:
                     self._connector.reconsider()
                 case PeerDisconnected(peer):
                     self._pinger.stop(peer)
+                    self._unreached.forget((peer,))
                     self._driver.tell(Disconnected(peer))
                     self._connector.reconsider()
                 case GossipReceived(author, payload):
@@ -411,6 +409,7 @@ class Mesh:
     async def _run_housekeeping(self) -> None:
         while True:
             await sleep_to_tick(HOUSEKEEPING_SECONDS)
+            self._warn_of_unreached(trio.current_time())
             self._view.expire(trio.current_time())
             self._topology.input_changed()
 
@@ -469,17 +468,29 @@ class Mesh:
         elif hint.node_id == self._own:
             self._key_copies.claimed(hint.addresses, trio.current_time())
         else:
-            if (cause := inbound_cause(hint.platform)) and len(self._inbound_advice) < MAX_INBOUND_ADVICE:
-                advice = f"{hint.name} announces itself, but accepts no connection. {cause}"
-                self._inbound_advice.setdefault(hint.node_id, advice)
+            self._unreached.announced(hint.node_id, hint.name, hint.platform, hint.start, trio.current_time())
             self._dial_plan.learn(hint.node_id, hint.addresses, trio.current_time(), fresh=True)
             self._connector.reconsider()
 
     def _on_unreachable(self, node: NodeId) -> None:
         self._driver.tell(RedialFailed(node))
-        if advice := self._inbound_advice.get(node):
-            self._inbound_advice[node] = ""
-            log.warning("%s", advice)
+
+    def _warn_of_unreached(self, now: float) -> None:
+        own, members, peers = self._own_card.card, self.topology().by_id, self._transport.peers()
+        if len(members) > FULL_MESH_NODES:  # most of them are never dialled
+            self._unreached.forget(members)
+        elif own.routes:
+            for node in sorted(members.keys() - peers - {self._own}):
+                self._unreached.runs(node, members[node].name, members[node].platform, now, HOUSEKEEPING_SECONDS)
+        self._unreached.forget(peers)
+        other, warning = self._unreached.oldest(now), ""
+        if other and not own.warning.startswith((REFUSED, BLOCKED)):  # those name the cause
+            warning = no_path(own.name, other.name, own.platform, other.platform)
+        if warning != self._no_path:
+            self._no_path = warning
+            self._own_card.warn("no path", warning)
+            if warning:
+                log.warning("%s", warning)
 
     async def _watch_firewall(self) -> None:
         await watch_firewall(

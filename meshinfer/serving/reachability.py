@@ -2,23 +2,24 @@
 
 A suspended machine still accepts calls but never answers. The deadline of a call is several seconds, since a slow
 reply is fine, but the mesh notices sooner that the node does not respond. The mesh does not notice when an agent
-responds and its runners do not: its firewall may drop every connection that others begin. Only the node that dials them
+responds and its runners do not: firewalls may block every route for new connections. Only the node that dials them
 can report that (`report_unanswered_dial`).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from typing import TypeVar
 
 import trio
 
-from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.local_network import inbound_cause
+from meshinfer.system.local_network import NO_PATH, inbound_cause, no_path
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +50,26 @@ def report_unanswered_dial(this_node: ThisNode, node: NodeId) -> None:
             allow_runners(this_node.mesh.topology().by_id[node].platform),
         )
         this_node.blocked_paths.unanswered(node, trio.current_time())
+
+
+@contextmanager
+def naming_missing_paths(this_node: ThisNode) -> Generator[None]:
+    """If a request fails for lack of memory or of a node while two nodes have no route, add that to its error."""
+    try:
+        yield
+    except (NoRoom, PeerLost) as error:
+        topology = this_node.mesh.topology()
+        pairs = ((topology.by_id[source], topology.by_id[target]) for source, target in sorted(topology.blocked))
+        found = [card.warning for card in (this_node.own_card(), *topology.nodes) if card.warning.startswith(NO_PATH)]
+        found += [
+            no_path(one.name, other.name, one.platform, other.platform)
+            if one.routes and other.routes
+            else f"{one.name} cannot dial {other.name}. Update meshinfer on both, so that {other.name} dials back"
+            for one, other in pairs
+        ]
+        if found and found[0] not in error.do:  # requests may share an error
+            error.do = f"{found[0]}. Otherwise, {error.do}" if error.do else found[0]
+        raise
 
 
 async def while_within_reach(this_node: ThisNode, node: NodeId, ask: Callable[[], Awaitable[T]]) -> T:

@@ -34,6 +34,8 @@ DETACHED_VARIABLE = "MESHINFER_DETACHED"
 """Set for the agent that `meshinfer run` starts. Its parent is process 1, like that of a service."""
 BLOCKED = "Windows keeps other machines from this one"
 """The beginning of each warning about Defender Firewall."""
+NO_PATH = "no connection opens between"
+"""The beginning of each warning about two nodes without a route."""
 _WARNING_CHARACTERS = 256
 """The limit of a card."""
 _WSAEACCES = 10013
@@ -100,6 +102,15 @@ def firewall_command() -> str:
     from meshinfer.system.windows.firewall import program_of, read_firewall
 
     return allow_command(read_firewall() or FirewallState(), program_of(None))
+
+
+def no_path(one: str, other: str, *platforms: str) -> str:
+    """The cause and, after a full stop, the remedy for two nodes that neither dial each other nor have a relay. Fits a card."""
+    how = " (on Windows, `meshinfer doctor` prints how)" if any(map(inbound_cause, platforms)) else ""
+    return (
+        f"{NO_PATH} {one[:24]} and {other[:24]}, in either direction. Allow inbound TCP on one of them{how}, "
+        "add a laptop that both reach, or use a hotspot, a cable or Tailscale"
+    )
 
 
 def inbound_cause(platform: str) -> str:

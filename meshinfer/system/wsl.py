@@ -14,10 +14,10 @@ from meshinfer.system.windows.firewall_rules import MDNS_PORT, Obstacle, has_por
 from meshinfer.system.windows.powershell import AS_ADMINISTRATOR
 
 _NATIVE = "Install meshinfer on Windows itself, which also gives it all the memory"
+_JOIN = "Join with the line that `meshinfer invite` prints on a laptop that accepts connections"
 WSL_NAT = (
-    f"other machines cannot reach this one, because WSL puts it behind NAT. {_NATIVE}. Or, on Windows 11, set "
-    "networkingMode=mirrored under [wsl2] in %UserProfile%\\.wslconfig, run `wsl --shutdown`, and allow meshinfer's port in "
-    "the Hyper-V firewall"
+    f"other machines cannot discover or dial this one, because WSL puts it behind NAT. {_JOIN}. To invite others from here, "
+    "install meshinfer on Windows itself, or set networkingMode=mirrored as `meshinfer doctor` shows"
 )
 """The cause and, after a full stop, the remedy."""
 MIRROR_COMMAND = (
@@ -63,7 +63,8 @@ def wsl_obstacle(port: int) -> Obstacle | None:
     mode = networking_mode()
     if mode == "nat":
         do = (
-            f"{_NATIVE}. Or, on Windows 11, set networkingMode=mirrored with this command in PowerShell, which ends all "
+            f"{_JOIN}. If there is none: {_NATIVE}. Or, on Windows 11, "
+            "set networkingMode=mirrored with this command in PowerShell, which ends all "
             "programs in WSL, and then run `meshinfer doctor` again"
         )
         return Obstacle(WSL_NAT.partition(". ")[0], do, MIRROR_COMMAND)

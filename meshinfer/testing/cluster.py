@@ -42,6 +42,7 @@ from meshinfer.testing.engine import FakeFabric, FakeSpeed
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.network import SimNetwork, SimTransport
 from meshinfer.testing.probes import SimProbes, Truth
+from meshinfer.testing.router import SimRouter
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
@@ -174,7 +175,7 @@ class Cluster:
         assert self._nursery is not None
         home.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240 - a simulation may block
         transport = self.network.add(name)
-        others = self.live() or self.nodes
+        others = [node for node in self.live() if self.network.accepts(node.node_id)] or self.nodes
         seeds = others[0].transport.addresses() if others else ()
         self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
         card = replace(
@@ -192,7 +193,8 @@ class Cluster:
         )
         own_card = OwnCard(self._equip(card), home)
         probes = self.probes.of(transport.node_id) if self.probes else None
-        mesh = Mesh(transport, own_card, MeshSettings(home, "sim", seeds, discovery=False), self._rng, probes=probes)
+        mesh_settings = MeshSettings(home, "sim", seeds, discovery=False)
+        mesh = Mesh(transport, own_card, mesh_settings, self._rng, probes, SimRouter(transport))
         serving = self._serving(transport, mesh, own_card, home)
         node = SimNode(name, transport, mesh, serving, home, self._clocks.get(name) or NodeClocks())
         self.nodes.append(node)
@@ -331,6 +333,8 @@ class Cluster:
             open_channel=self.fabric.open_channel(transport.node_id),
             origin_certificate_der=certificate_of(transport.node_id),
             in_thread=at_once,
+            with_route=mesh.with_route,
+            was_away=mesh.was_away,
             block_store=self.fabric.block_stores[transport.node_id],
         )
         serving = Serving.of(this_node)

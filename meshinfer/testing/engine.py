@@ -147,7 +147,8 @@ class FakeFabric:
         """The node's implementation of `ThisNode.open_channel`."""
 
         async def dial(offer: ChannelOffer) -> FakeChannel:
-            return FakeChannel(await self.dial(origin, offer), origin)
+            runner, relay = await self.dial_by_any_route(origin, offer)
+            return FakeChannel(runner, origin, relay)
 
         return dial
 
@@ -158,15 +159,23 @@ class FakeFabric:
             Unanswered: no answer in time.
             PeerLost: no runner listens there, or it does not expect the token.
         """
-        runner = self._listeners.get(offer.port)
+        return (await self.dial_by_any_route(source, offer))[0]
+
+    async def dial_by_any_route(self, source: NodeId, offer: ChannelOffer) -> tuple[FakeRunner, NodeId | None]:
+        """As `dial`, and also returns the node that relays the channel."""
+        runner, relay = self._listeners.get(offer.port), None
         if runner is not None:
             with trio.move_on_after(DIAL_SECONDS) as scope:
-                await self.network.carry(source, runner.node_id, channel=True)
+                if offer.ticket:
+                    relay = await self.network.routers[source].find(runner.node_id)
+                elif source != runner.node_id and not self.network.accepts(runner.node_id):
+                    await trio.sleep_forever()
+                await self.network.carry(source, runner.node_id, channel=True, relay=relay)
                 await self.moves(runner.node_id)
-                await self.network.carry(runner.node_id, source, channel=True)
+                await self.network.carry(runner.node_id, source, channel=True, relay=relay)
             if scope.cancelled_caught:
                 raise Unanswered(f"port {offer.port} did not answer in {DIAL_SECONDS:.0f} s")
-        return self.listener(offer)
+        return self.listener(offer), relay
 
     def listener(self, offer: ChannelOffer) -> FakeRunner:
         """Redeem the offer's token. Raises PeerLost if no runner listens there, or it does not expect the token."""
@@ -464,14 +473,14 @@ class FakeRunner:
     async def _dial(self, message: DialChannel, seat: LoadSeat) -> None:
         role = message.role
         try:
-            other = await self._fabric.dial(self.node_id, message.offer)
+            other, relay = await self._fabric.dial_by_any_route(self.node_id, message.offer)
         except PeerLost as error:
             if self._seat is seat:
                 self._mailbox.put(Broken(role, message.to_seat, str(error), unanswered=isinstance(error, Unanswered)))
             return
         if self._seat is seat:
-            there = VirtualWire(self.network, self.node_id, other.node_id)
-            back = VirtualWire(self.network, other.node_id, self.node_id)
+            there = VirtualWire(self.network, self.node_id, other.node_id, relay)
+            back = VirtualWire(self.network, other.node_id, self.node_id, relay)
             other.connect(VirtualChannel(role, seat.seat_index, "", back.transmit, dialled=False), there)
             self.connect(VirtualChannel(role, message.to_seat, "", there.transmit, dialled=True), back)
 

@@ -42,9 +42,11 @@ class ChannelEnd(Protocol):
 class FakeChannel:
     """The origin's end of a channel to a fake runner. Records arrive in order, each after the network's latency."""
 
-    def __init__(self, runner: ChannelEnd, origin: NodeId) -> None:
+    def __init__(self, runner: ChannelEnd, origin: NodeId, relay: NodeId | None = None) -> None:
         self.runner = runner
         self.origin = origin
+        self._relay = relay
+        runner.network.ends_with(relay, self.hang_up)
         self._closed = False
         # Large buffers instead of back-pressure, because the answers in simulations are short.
         self._send, self._receive = trio.open_memory_channel[tuple[float, RunnerRecord]](100_000)
@@ -62,10 +64,10 @@ class FakeChannel:
         try:
             sent_at, record = await self._receive.receive()
         except (trio.EndOfChannel, trio.ClosedResourceError) as error:
-            await network.clear(there, here, channel=True)  # a cut delays the end of the stream too
+            await network.clear(there, here, channel=True, relay=self._relay)  # a cut delays the end of the stream too
             raise PeerLost("the channel to the runner was closed") from error
-        await sleep_until_shared(sent_at + network.latency_seconds)
-        await network.clear(there, here, channel=True)
+        await sleep_until_shared(sent_at + network.delay_seconds(self._relay))
+        await network.clear(there, here, channel=True, relay=self._relay)
         return record
 
     async def aclose(self) -> None:
@@ -86,9 +88,9 @@ class FakeChannel:
         """Deliver the origin's records to the runner until the channel is closed. The runner runs this."""
         network, there, here = self.runner.network, self.origin, self.runner.node_id
         async for sent_at, record in self._asked:
-            await sleep_until_shared(sent_at + network.latency_seconds)
-            await network.clear(there, here, channel=True)
+            await sleep_until_shared(sent_at + network.delay_seconds(self._relay))
+            await network.clear(there, here, channel=True, relay=self._relay)
             await self.runner.moves()
             self.runner.take(record, self)
-        await network.clear(there, here, channel=True)
+        await network.clear(there, here, channel=True, relay=self._relay)
         self.runner.origin_lost(self)

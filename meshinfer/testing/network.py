@@ -10,7 +10,9 @@ What it models:
   gossipsub; with `gossip_loss`, each delivery may be lost.
 - `cut(a, b)`: nothing passes between a and b. Connections stay open and silent. Calls wait until the cut is healed (TCP
   retransmits) or their deadline has passed; gossip is lost.
-- `block_channels(a, b)`: the same for the channels of runners only, like a firewall that allows agents but blocks runners.
+- `block_channels(a, b)`: the same for the channels of runners only, on every route.
+- `firewall(n)`: n accepts no new connections, as behind a NAT. With `SimRouter`s, its channels are dialled back, and a third
+  node relays where neither can dial. A relayed message takes two hops, and what a node relays breaks when it ends.
 - `stop(n)`: SIGSTOP as other nodes see it. Sockets stay open, and the node neither answers nor sends. Its own tasks keep
   running, because a part of a process cannot be stopped, but they receive nothing.
 - `copy_key(n, address)`: another process with n's identity key listens at `address`. Only n detects it, when it dials.
@@ -30,6 +32,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import trio
 from trio import TaskStatus
@@ -48,6 +51,9 @@ from meshinfer.transport.base import (
     TransportStatistics,
 )
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
+
+if TYPE_CHECKING:
+    from meshinfer.testing.router import SimRouter
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +87,7 @@ class _Connection:
     calls: set[_PendingCall] = field(default_factory=set[_PendingCall])
     """Pending calls on this connection."""
     lost: bool = False
+    relay: NodeId | None = None
 
 
 class SimNetwork:
@@ -109,6 +116,12 @@ class SimNetwork:
         self._cuts: set[tuple[NodeId, NodeId]] = set()
         self._blocked: set[tuple[NodeId, NodeId]] = set()
         """Pairs of nodes whose runners' channels are blocked, from the first node to the second."""
+        self._firewalled: set[NodeId] = set()
+        self._relayed: dict[NodeId, list[Callable[[], None]]] = defaultdict(list)
+        """By relay: what breaks its channels."""
+        self.routers: dict[NodeId, SimRouter] = {}
+        self.silenced = trio.lowlevel.ParkingLot()
+        """Its tasks wake at each cut and each stop."""
         self._stopped: set[NodeId] = set()
         self._copies: dict[str, NodeId] = {}
         """Addresses of processes with a copy of a node's key."""
@@ -135,6 +148,11 @@ class SimNetwork:
                 self._cuts.add((source, target))
                 if not one_way:
                     self._cuts.add((target, source))
+        self.silenced.unpark_all()
+
+    def firewall(self, nodes: Iterable[NodeId]) -> None:
+        """From now on exactly these nodes drop new inbound connections, also after a restart or `heal`."""
+        self._firewalled = set(nodes)
 
     def block_channels(self, sources: Iterable[NodeId], targets: Iterable[NodeId]) -> None:
         """Block the channels of runners between `sources` and `targets`, in both directions. Agents are not affected."""
@@ -153,6 +171,7 @@ class SimNetwork:
 
     def stop(self, node: NodeId) -> None:
         self._stopped.add(node)
+        self.silenced.unpark_all()
 
     def resume(self, node: NodeId) -> None:
         self._stopped.discard(node)
@@ -169,20 +188,44 @@ class SimNetwork:
 
     # --- for transports and runners -------------------------------------------------------------
 
-    def passes(self, source: NodeId, target: NodeId, *, channel: bool = False) -> bool:
+    def passes(self, source: NodeId, target: NodeId, *, channel: bool = False, relay: NodeId | None = None) -> bool:
         """Whether a message can pass from `source` to `target` now. With `channel`: a message of a runner's channel."""
-        is_cut = (source, target) in self._cuts or (channel and (source, target) in self._blocked)
-        return not is_cut and not {source, target} & self._stopped
+        if channel and (source, target) in self._blocked:
+            return False
+        if relay:
+            return self.passes(source, relay) and self.passes(relay, target)
+        return (source, target) not in self._cuts and not {source, target} & self._stopped
 
-    async def carry(self, source: NodeId, target: NodeId, *, channel: bool = False) -> None:
+    def delay_seconds(self, relay: NodeId | None) -> float:
+        return self.latency_seconds * (2 if relay else 1)
+
+    async def carry(
+        self, source: NodeId, target: NodeId, *, channel: bool = False, relay: NodeId | None = None
+    ) -> None:
         """Wait as long as a message takes: the latency, and until no cut or stop blocks it."""
-        await trio.sleep(self.latency_seconds)
-        await self.clear(source, target, channel=channel)
+        await trio.sleep(self.delay_seconds(relay))
+        await self.clear(source, target, channel=channel, relay=relay)
 
-    async def clear(self, source: NodeId, target: NodeId, *, channel: bool = False) -> None:
+    async def clear(
+        self, source: NodeId, target: NodeId, *, channel: bool = False, relay: NodeId | None = None
+    ) -> None:
         """Wait until a message can pass from `source` to `target`."""
-        while not self.passes(source, target, channel=channel):
+        while not self.passes(source, target, channel=channel, relay=relay):
             await self._held.park()
+
+    def accepts(self, node: NodeId) -> bool:
+        """Whether the node has no firewall."""
+        return node not in self._firewalled
+
+    def relay_of(self, one: NodeId, other: NodeId) -> NodeId | None:
+        """The node that relays the connection of two agents, if any."""
+        connection = self.connection(one, other)
+        return connection.relay if connection else None
+
+    def ends_with(self, relay: NodeId | None, end: Callable[[], None]) -> None:
+        """Call `end` when `relay` ends."""
+        if relay:
+            self._relayed[relay].append(end)
 
     def arrived(self, node: NodeId, kind: str, payload: bytes) -> None:
         self.tell(f"{shared_time()!r} {node} gets {kind} {payload!r}")
@@ -209,8 +252,10 @@ class SimNetwork:
         for address in transport.addresses():
             self._listeners.pop(address, None)
         self._stopped.discard(transport.node_id)
-        for pair in [pair for pair in self._connections if transport.node_id in pair]:
+        for pair in [pair for pair, each in self._connections.items() if transport.node_id in {*pair, each.relay}]:
             self._drop(pair)
+        for end in self._relayed.pop(transport.node_id, ()):
+            end()
         self._held.unpark_all()
 
     def has_copy_of(self, node: NodeId, address: str) -> bool:
@@ -228,12 +273,16 @@ class SimNetwork:
     def neighbours(self, node: NodeId) -> frozenset[NodeId]:
         return frozenset(end for pair in self._connections if node in pair for end in pair if end != node)
 
-    def connect(self, dialler: SimTransport, acceptor: SimTransport, dialled_host: str) -> None:
+    def connect(
+        self, dialler: SimTransport, acceptor: SimTransport, dialled_host: str, relay: NodeId | None = None
+    ) -> None:
         pair = frozenset((dialler.node_id, acceptor.node_id))
-        if pair in self._connections:
+        if known := self._connections.get(pair):
+            if known.relay and not relay:
+                known.relay, known.ends[acceptor.node_id] = None, dialled_host
             return
         own_host = dialler.addresses()[0].rpartition(":")[0]
-        self._connections[pair] = _Connection({dialler.node_id: own_host, acceptor.node_id: dialled_host})
+        self._connections[pair] = _Connection({dialler.node_id: own_host, acceptor.node_id: dialled_host}, relay=relay)
         dialler.deliver(PeerConnected(acceptor.node_id))
         acceptor.deliver(PeerConnected(dialler.node_id))
 
@@ -248,8 +297,10 @@ class SimNetwork:
         while waiting:
             node = waiting.popleft()
             for neighbour in neighbours[node]:
-                if neighbour not in delays and self.passes(node, neighbour):
-                    delays[neighbour] = delays[node] + self.latency_seconds
+                if neighbour not in delays and self.passes(
+                    node, neighbour, relay=(relay := self.relay_of(node, neighbour))
+                ):
+                    delays[neighbour] = delays[node] + self.delay_seconds(relay)
                     waiting.append(neighbour)
         del delays[author]
         for node, delay in delays.items():
@@ -305,7 +356,7 @@ class SimTransport:
 
     def peer_host(self, peer: NodeId) -> str | None:
         connection = self.network.connection(self._node_id, peer) if self._is_running else None
-        return connection.ends[peer] if connection else None
+        return connection.ends[peer] if connection and not connection.relay else None
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self.network.attach(self)
@@ -329,6 +380,8 @@ class SimTransport:
             acceptor = self.network.listener(address)
             if acceptor is None:
                 await trio.sleep(self.network.latency_seconds)
+            elif not self.network.accepts(acceptor.node_id):
+                await trio.sleep_forever()
             else:
                 await self.network.carry(self._node_id, acceptor.node_id)
                 await self.network.carry(acceptor.node_id, self._node_id)
@@ -436,7 +489,8 @@ class SimTransport:
 
     async def _serve(self, caller: NodeId, method: str, payload: bytes, call: _PendingCall) -> None:
         """The callee's side of a call. It is not cancelled when the caller disconnects."""
-        await self.network.carry(caller, self._node_id)
+        relay = self.network.relay_of(caller, self._node_id)
+        await self.network.carry(caller, self._node_id, relay=relay)
         self.network.arrived(self._node_id, method, payload)
         error: MeshinferError | None = None
         answer = b""
@@ -452,7 +506,7 @@ class SimTransport:
                 log.exception("handler of %s failed", method)
                 self.network.failures.append(bug)
                 error = MeshinferError(f"{method} failed in node {self._node_id}")
-        await self.network.carry(self._node_id, caller)
+        await self.network.carry(self._node_id, caller, relay=relay)
         self.network.arrived(caller, method, answer)
         call.settle(answer, error)
 

@@ -104,8 +104,9 @@ class VirtualChannel(Channel):
 class VirtualWire:
     """One direction of a channel between two runners."""
 
-    def __init__(self, network: SimNetwork, source: NodeId, target: NodeId) -> None:
-        self._network, self._source, self._target = network, source, target
+    def __init__(self, network: SimNetwork, source: NodeId, target: NodeId, relay: NodeId | None = None) -> None:
+        self._network, self._source, self._target, self._relay = network, source, target, relay
+        network.ends_with(relay, lambda: self.transmit(None))
         self._send, self._sent = trio.open_memory_channel[tuple[float, Frame | None]](math.inf)
 
     def transmit(self, frame: Frame | None) -> None:
@@ -114,8 +115,8 @@ class VirtualWire:
     async def carry(self, target: VirtualChannel) -> None:
         """Deliver frames until the channel is closed."""
         async for sent_at, frame in self._sent:
-            await sleep_until_shared(sent_at + self._network.latency_seconds)
-            await self._network.clear(self._source, self._target, channel=True)
+            await sleep_until_shared(sent_at + self._network.delay_seconds(self._relay))
+            await self._network.clear(self._source, self._target, channel=True, relay=self._relay)
             target.arrive(frame)
             if frame is None:
                 return

@@ -106,6 +106,7 @@ class WifiLaptops(OneMachine):
         self.medium = Medium(radio or Radio(), random.Random(seed))  # noqa: S311 - repeatable faults
         self._tag = uuid.uuid4().hex[:5]
         self._taps: dict[str, int] = {}
+        self._inner: dict[str, str] = {}
         self._ending = threading.Event()
         self._carrier = threading.Thread(target=self._carry_frames, name="wifi", daemon=True)
 
@@ -126,8 +127,7 @@ class WifiLaptops(OneMachine):
         return ("ip", "netns", "exec", self._namespace(name))
 
     def options(self, name: str) -> tuple[str, ...]:
-        del name
-        return ()
+        return ("--no-discovery",) if name in self._inner else ()
 
     def api_url(self, name: str, own_url: str) -> str:
         listener = self._stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -176,8 +176,27 @@ class WifiLaptops(OneMachine):
     def allow_inbound(self, name: str) -> None:
         self.run(name, "nft", "delete table inet firewall")
 
+    def put_behind_nat(self, name: str) -> None:
+        """From now on, the laptop's programs start in a namespace of their own behind it, as in WSL 2 or a container."""
+        inner = f"{self._namespace(name)}-nat"
+        subprocess.run(["ip", "netns", "add", inner], check=True)
+        self._stack.callback(subprocess.run, ["ip", "netns", "delete", inner], check=True)
+        for command in (
+            f"ip link add nat0 type veth peer name eth0 netns {inner}",
+            "ip address add 172.28.0.1/24 dev nat0",
+            "ip link set nat0 up",
+            "sysctl -qw net.ipv4.ip_forward=1",
+            "nft table ip nat { chain out { type nat hook postrouting priority 100; oifname wlan0 masquerade; }; }",
+            f"ip -n {inner} address add 172.28.0.2/24 dev eth0",
+            f"ip -n {inner} link set eth0 up",
+            f"ip -n {inner} link set lo up",
+            f"ip -n {inner} route add default via 172.28.0.1",
+        ):
+            self.run(name, *command.split())
+        self._inner[name] = inner
+
     def _namespace(self, name: str) -> str:
-        return f"mi-{self._tag}-{name}"
+        return self._inner.get(name, f"mi-{self._tag}-{name}")
 
     def _furnish(self, name: str) -> None:
         subprocess.run(["ip", "netns", "add", self._namespace(name)], check=True)

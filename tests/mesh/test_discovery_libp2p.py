@@ -100,5 +100,6 @@ async def test_a_windows_node_that_cannot_be_dialled_is_named_with_the_likely_ca
             discovery.on_hint(hint)
 
         monkeypatch.setattr(Discovery, "run", announce)
+        monkeypatch.setattr("meshinfer.mesh.unreached.PATIENCE_SECONDS", 0.0)
         await Agents(nodes, tmp_path).start("a")
-        await until(lambda: "zoe announces itself, but accepts no connection. On Windows" in caplog.text)
+        await until(lambda: "and zoe, in either direction. Allow inbound TCP on one of them (on Windows" in caplog.text)

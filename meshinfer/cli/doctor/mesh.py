@@ -9,7 +9,7 @@ from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.status import lost_already, name_of, round_trip, versions
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
-from meshinfer.system.local_network import BLOCKED, REFUSED
+from meshinfer.system.local_network import BLOCKED, NO_PATH, REFUSED
 
 _AWAY = {
     "suspect": "is not responding",
@@ -43,7 +43,7 @@ def findings(
             do = allow_runners(nodes.get(link["target"], {}).get("platform", ""))
             found.append(Finding("firewall", f"{source} reaches {target}, but not its runners", do, "bad"))
     found += [
-        _warning(node)
+        _warning(node, is_alone=len(nodes) == 1)
         for node_id, node in nodes.items()
         if node.get("warning")
         and not (has_checked_firewall and node_id == here and node["warning"].startswith(BLOCKED))
@@ -52,7 +52,7 @@ def findings(
     # Problems that the cards show are reported above. The others are known only from the agent's warnings.
     known = " ".join(one.text for one in found)
     for warning in sections["warnings"].values():
-        is_on_cards = ALLOW_RUNNERS in warning["text"] or warning["text"].startswith((REFUSED, BLOCKED))
+        is_on_cards = ALLOW_RUNNERS in warning["text"] or warning["text"].startswith((REFUSED, BLOCKED, NO_PATH))
         if warning["text"] not in known and not is_on_cards:
             ago = format_wait(max(0.0, now - warning["last"]))
             found.append(Finding("warning", f"{ago} ago: {warning['text']}", state="notice"))
@@ -65,10 +65,13 @@ def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
     return [Finding("models", text, do, "notice") for text, _, do in told]
 
 
-def _warning(node: Mapping[str, Any]) -> Finding:
+def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:
+    if node["warning"].startswith(NO_PATH):
+        text, _, do = node["warning"].rpartition(". ")
+        return Finding("firewall", text, do, "bad")
     if node["warning"].startswith(BLOCKED):
         text, _, do = node["warning"].rpartition(". ")
-        return Finding("firewall", f"{node['name']}: {text}", do, "bad")
+        return Finding("firewall", f"{node['name']}: {text}", do, "bad" if is_alone else "notice")
     if node["warning"].startswith(REFUSED):
         text, _, do = node["warning"].partition(". ")
         return Finding("network", f"{node['name']}: {text}", do, "bad")
@@ -92,12 +95,12 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
         return [
             Finding(
                 "node",
-                f"{nodes[node_id]['name']} is connected: {round_trip(links.get(f'{here} {node_id}'))}, at "
+                f"{nodes[node_id]['name']} is connected: {round_trip(links.get(f'{here} {node_id}'), nodes)}, at "
                 f"{', '.join(nodes[node_id]['addresses']) or 'no known address'}",
             )
             for node_id in others
         ]
-    if nodes.get(here, {}).get("warning", "").startswith((REFUSED, BLOCKED)):
+    if nodes.get(here, {}).get("warning", "").startswith((REFUSED, BLOCKED, NO_PATH)):
         return []  # that finding has the cause
     do = (
         "if others run in this network, compare `meshinfer invite` on both; networks that filter multicast, as many "

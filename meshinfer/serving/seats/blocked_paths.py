@@ -1,7 +1,7 @@
 """Remembers to which nodes this one cannot open channels although the agents are connected. Pure.
 
-Channels can be opened wherever an agent can be dialled (`transport.shared_port`). So the other node's firewall or
-router blocks all incoming connections, and the agents are connected because the other one dialled. The mesh sees such a
+Channels can be opened if either node can dial the other, or a third one relays (`transport.router`). So the firewalls are
+newer than the agents' connection, or one node runs an earlier release. The mesh sees such a
 path as healthy, and every new epoch that uses it would fail like the last one. Therefore this node lists the other one
 on its card for a while, and planners avoid the path if they can.
 """

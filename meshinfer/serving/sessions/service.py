@@ -23,6 +23,7 @@ from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.embeddings.service import EmbedRequests
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.reachability import naming_missing_paths
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery, version_of
@@ -223,7 +224,7 @@ class Sessions:
         def progressed() -> None:
             stall.relative_deadline = stall_seconds
 
-        with scope, total, stall:
+        with scope, total, stall, naming_missing_paths(self._this_node):
             yield progressed
         if scope.cancelled_caught and self._is_drained:
             raise NodeLeaving("this node is leaving, and the response was not complete in time", do=_ASK_ANOTHER_NODE)

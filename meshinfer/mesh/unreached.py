@@ -1,0 +1,56 @@
+"""Finds the nodes that run, and to which no route leads. Pure.
+
+Multicast DNS often passes firewalls that block TCP, so two laptops may hear each other and never connect. Caches repeat the record
+of a node that has ended, so only a changed record shows that it runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from meshinfer.base.ids import NodeId
+
+PATIENCE_SECONDS = 8.0
+"""Time for both nodes to dial, and to try relays. Lowering it warns of nodes that are only slow."""
+HEARD_SECONDS = 330.0
+"""A node announces itself at least every five minutes."""
+MAX_NODES = 64
+
+
+@dataclass(frozen=True, slots=True)
+class UnreachedNode:
+    name: str
+    platform: str
+    since: float
+    until: float
+    """Without a further sign of life, it counts as switched off from then on."""
+
+
+class UnreachedNodes:
+    """`now` is in seconds on a monotonic clock."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[NodeId, UnreachedNode] = {}
+        self._records: dict[NodeId, str] = {}
+
+    def announced(self, node: NodeId, name: str, platform: str, record: str, now: float) -> None:
+        """Discovery has reported `node`. `record` changes with each announcement."""
+        if self._records.pop(node, None) != record:
+            self.runs(node, name, platform, now, HEARD_SECONDS)
+        self._records[node] = record
+        if len(self._records) > MAX_NODES:
+            del self._records[next(iter(self._records))]
+
+    def runs(self, node: NodeId, name: str, platform: str, now: float, seconds: float) -> None:
+        """A sign of life that holds for `seconds`."""
+        if (known := self._nodes.get(node)) or len(self._nodes) < MAX_NODES:
+            self._nodes[node] = UnreachedNode(name, platform, known.since if known else now, now + seconds)
+
+    def forget(self, reached: Collection[NodeId]) -> None:
+        self._nodes = {node: each for node, each in self._nodes.items() if node not in reached}
+
+    def oldest(self, now: float) -> UnreachedNode | None:
+        """The node that has been unreached longest, if for `PATIENCE_SECONDS`."""
+        self._nodes = {node: each for node, each in self._nodes.items() if now < each.until}
+        return next((each for each in self._nodes.values() if now >= each.since + PATIENCE_SECONDS), None)

@@ -1,0 +1,27 @@
+"""Only a node that runs is reported as unreached."""
+
+from meshinfer.base.ids import NodeId
+from meshinfer.mesh.unreached import HEARD_SECONDS, PATIENCE_SECONDS, UnreachedNodes
+from meshinfer.system.local_network import no_path
+
+BEN = NodeId("ben")
+
+
+def test_an_announced_node_is_reported_until_it_falls_silent() -> None:
+    nodes = UnreachedNodes()
+    nodes.announced(BEN, "ben", "", "first", 0)
+    assert [bool(nodes.oldest(now)) for now in (1, PATIENCE_SECONDS, HEARD_SECONDS)] == [False, True, False]
+
+
+def test_the_cached_record_of_a_lost_node_is_no_sign_of_life() -> None:
+    nodes = UnreachedNodes()
+    nodes.announced(BEN, "ben", "", "first", 0)
+    nodes.forget({BEN})
+    nodes.announced(BEN, "ben", "", "first", 10)
+    assert nodes.oldest(100) is None
+    nodes.announced(BEN, "ben", "", "second", 100)
+    assert nodes.oldest(200)
+
+
+def test_the_warning_fits_a_card() -> None:
+    assert len(no_path("a" * 128, "b" * 128, "Windows x86_64")) <= 256
