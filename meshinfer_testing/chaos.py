@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
@@ -146,6 +146,8 @@ class Scenario:
     origin itself."""
     clients: int = 3
     """Number of concurrent clients."""
+    firewalls: int = field(default=0, kw_only=True)
+    """Number of nodes, chosen by the seed, that accept no connections. Only the simulation has them."""
     grows: bool = False
     """The KV cache pool is too small at first, and grows while other answers run."""
     evicts: bool = False
@@ -363,6 +365,14 @@ def cache_scenarios() -> tuple[Scenario, ...]:
         for content, chosen in (("blocks", faults), ("images", with_images))
         for name, made in chosen.items()
     )
+
+
+def firewall_scenarios() -> tuple[Scenario, ...]:
+    """Faults where links open in one direction, or only through a relay. With odd seeds, the agents have met before."""
+    single = [each for each in scenarios() if len(each.faults) == 1 and each.faults[0].deed != "split"]
+    # Two nodes stay open, so that a relay is left if one is lost for good.
+    chosen = [replace(each, firewalls=each.nodes - 2) for each in single]
+    return tuple(replace(each, name=f"{each.firewalls} behind firewalls: {each.name}") for each in chosen)
 
 
 def machine_scenarios() -> tuple[Scenario, ...]:

@@ -16,6 +16,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import combinations
 from typing import Any, cast
 from unittest import mock
 
@@ -159,6 +160,8 @@ class _Run:
     async def play(self) -> Outcome:
         cluster, rng = self.cluster, self.rng
         cluster.fabric.witness = self.witness
+        if self.scenario.firewalls:
+            await self._raise_firewalls()
         serving = cluster.nodes[0].serving
         with cluster.nodes[0].clocks.worn():
             wish = Constraints(strategy=self.form.strategy, channel=self.form.channel)
@@ -308,6 +311,15 @@ class _Run:
                 self._nursery.start_soon(self._do, fault)
             if fault.moment == "token k" and index == self._k:
                 self._nursery.start_soon(self._do, fault)
+
+    async def _raise_firewalls(self) -> None:
+        cluster, count = self.cluster, self.scenario.nodes
+        chosen = self.rng.sample([node.node_id for node in cluster.nodes], self.scenario.firewalls)
+        cluster.network.firewall(chosen)
+        for pair in () if self.seed % 2 else combinations(chosen, 2):
+            cluster.network.disconnect(*pair)
+        await cluster.until(lambda: all(len(node.transport.peers()) == count - 1 for node in cluster.nodes))
+        await trio.sleep(PLACING_SECONDS)  # until all views have the new links
 
     async def _prelude(self) -> None:
         """Make the faults whose moment does not depend on a token."""
