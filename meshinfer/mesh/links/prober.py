@@ -213,6 +213,8 @@ class LinkProber:
         return state
 
     def _decides(self, peer: NodeId, state: LinkState, now: float) -> bool:
+        if state.relay:  # each end has its own route, and its probes notice when a direct one returns
+            return True
         return self._own < peer or (state.reported_at is None and now - state.since >= FALLBACK_SECONDS)
 
     def _start(
