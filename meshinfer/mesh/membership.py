@@ -82,7 +82,7 @@ MAX_ACCUSERS = 16
 LAN_RTT_SECONDS = 0.02
 """The round trip that the timeouts already allow for."""
 RTT_WINDOW = 8
-"""Replies of which the fastest is a link's round trip. It must exceed the four that one stall can delay."""
+"""Replies of which the fastest is a link's round trip. It must exceed the five that one stall can delay."""
 
 # --- transitions --------------------------------------------------------------------------------
 

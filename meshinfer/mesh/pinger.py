@@ -12,7 +12,8 @@ are equally near, an idle node with four neighbours then wakes up about five tim
 the same.
 
 *Overlap.* Each ping waits two seconds for its reply while the next ones are sent. So a late reply still counts as a
-sign of life, and three unanswered pings are noticed after 1.5 s.
+sign of life, and three unanswered pings are noticed after 1.5 s. One ping at a time waits longer, because on a slow link all
+replies may queue behind large messages.
 
 *Clock.* `trio.current_time()` is `perf_counter` plus a constant: it has nanosecond resolution, never goes back, and
 is virtual in a simulation. It is read before the request goes to the transport and after the reply has come out, so
@@ -49,7 +50,9 @@ alternate."""
 TOGETHER_SECONDS = 0.1
 """A neighbour due within this time is pinged together with one that is due now."""
 PING_DEADLINE_SECONDS = 2.0
-"""Allows at most four pending pings per neighbour."""
+"""Allows four pending pings per neighbour. They take some of its 16 slots for calls."""
+LONG_DEADLINE_SECONDS = 6.0
+"""For one further ping: the longest silence that membership allows."""
 LOSS_WINDOW = 40
 """Number of pings over which `loss` is computed: 40 s."""
 STEADY_SHARE = 0.2
@@ -78,6 +81,8 @@ class PingSchedule:
     """The last ping has no reply yet."""
     is_ours: bool = False
     """The neighbour pinged last, so the next ping is ours."""
+    has_long_ping: bool = False
+    """A ping with `LONG_DEADLINE_SECONDS` is pending."""
 
     def due(self) -> float:
         if self.unanswered:
@@ -236,10 +241,14 @@ class Pinger:
             return
         self._sent += 1
         self._on_event(PingSent(peer))
+        is_long, turns.has_long_ping = not turns.has_long_ping, True
+        timeout_seconds = LONG_DEADLINE_SECONDS if is_long else PING_DEADLINE_SECONDS
         try:
-            answer = await self._transport.call(peer, PING, payload, PING_DEADLINE_SECONDS)
+            answer = await self._transport.call(peer, PING, payload, timeout_seconds)
         except MeshinferError:
             answer = b""  # lost, late or refused: in each case this ping has no reply
+        if is_long:
+            turns.has_long_ping = False
         if self._turns.get(peer) is not turns:
             return
         now = trio.current_time()

@@ -77,6 +77,18 @@ def test_a_node_that_a_third_one_reaches_stays_a_member(rtt_seconds: float) -> N
     run_simulation(SimNetwork(latency_seconds=rtt_seconds / 2), scenario)
 
 
+def test_a_node_whose_replies_all_queue_for_seconds_stays_a_member() -> None:
+    async def scenario(sim: SimulatedMesh) -> None:
+        await sim.gather(2)
+        await trio.sleep(10)
+        sim.network.latency_seconds = 1.25
+        for _ in range(120):
+            await trio.sleep(0.25)
+            assert {member.state for mesh in sim.meshes.values() for member in mesh.members()} <= {"alive", "suspect"}
+
+    run_simulation(SimNetwork(latency_seconds=0.075), scenario)
+
+
 @ROUND_TRIPS
 def test_a_silent_node_is_still_lost_within_seconds(rtt_seconds: float) -> None:
     async def scenario(sim: SimulatedMesh) -> None:

@@ -18,6 +18,8 @@ CHUNK_CALL_SECONDS = 30.0
 """Time limit for a chunk, which is 6 KB/s; a slower peer is useless."""
 _CHUNKS_IN_FLIGHT = 6
 """1.1 MiB in flight. This is enough for the speed of a libp2p stream (100 MB/s) up to a round trip of 11 ms."""
+_SLOW_CHUNK_SECONDS = 1.2
+"""The window begins with one chunk. A faster reply adds one, and a slower one halves it: pings and other calls queue behind it."""
 _RETRY_PAUSES_SECONDS = (0.5, 1.0, 2.0)
 """3.5 s in all, which is enough for a Wi-Fi roam."""
 
@@ -55,12 +57,21 @@ async def read_ranges(
     )
     consumed, turn = 0, trio.Condition()
     failures: list[MeshinferError | OSError] = []
+    window = trio.CapacityLimiter(1)
+
+    async def read_in_window(request: ModelChunkRequest) -> ModelChunk:
+        async with window:
+            began = trio.current_time()
+            chunk = await read_chunk(request)
+            is_slow, size = trio.current_time() - began > _SLOW_CHUNK_SECONDS, int(window.total_tokens)
+            window.total_tokens = max(1, size // 2) if is_slow else min(size + 1, _CHUNKS_IN_FLIGHT)
+            return chunk
 
     async def work() -> None:
         nonlocal consumed
         try:
             for number, request in requests:
-                data = (await read_chunk(request)).data
+                data = (await read_in_window(request)).data
                 if len(data) != request.length:
                     short = ShortChunk(
                         f"{len(data)} bytes for {_text(request)}",

@@ -17,7 +17,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.models.transfer.chunks import CHUNK_BYTES
+from meshinfer.models.transfer.chunks import CHUNK_BYTES, FileRange, read_ranges
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.text.model import TextModel
@@ -85,6 +85,22 @@ async def test_a_model_is_fetched_with_few_chunks_in_flight(there: ModelStore, h
     fetching = [moment.done_bytes for moment in seen if moment.what.startswith("fetching")]
     assert fetching == sorted(fetching)
     assert fetching[-1] == sum(file.size_bytes for file in info.files)
+
+
+async def test_chunks_do_not_queue_up_on_a_slow_link(there: ModelStore, autojump_clock: MockClock) -> None:
+    link, queued = trio.Lock(), list[int]()
+
+    async def read(request: ModelChunkRequest) -> ModelChunk:
+        async with link:
+            await trio.sleep(1)
+            queued.append(link.statistics().tasks_waiting)
+        return there.read_chunk(request)
+
+    await read_ranges(
+        info_of(there), [FileRange("model.safetensors", 0, 30 * CHUNK_BYTES)], read, lambda _: trio.sleep(0)
+    )
+    assert len(queued) == 30
+    assert max(queued) <= 2
 
 
 async def test_fetching_a_stored_model_sends_no_requests(there: ModelStore, here: ModelStore) -> None:
