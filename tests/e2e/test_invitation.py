@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def laptops(tmp_path: Path) -> Iterator[WifiLaptops]:
 
 
 @contextmanager
-def running(laptops: WifiLaptops, name: str, *variables: str) -> Iterator[RunningAgent]:
+def running(laptops: WifiLaptops, name: str, *variables: str) -> Generator[RunningAgent]:
     agent = start(laptops.move_in(name), "--name", name, prefix=(*laptops.prefix(name), "env", *variables))
     with ending(agent.process):
         agent.started["api_url"] = laptops.api_url(name, agent.url)
