@@ -151,7 +151,7 @@ def own_addresses(home: Path) -> tuple[str, ...]:
     """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
     from meshinfer.cli.agent_client import get
     from meshinfer.cli.background import api_key_of
-    from meshinfer.transport.addresses import dialable_hosts, format_address
+    from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
     from meshinfer.transport.invitation import inviting_addresses
 
     if url := api_of(home):
@@ -163,7 +163,8 @@ def own_addresses(home: Path) -> tuple[str, ...]:
     with suppress(BadInput, ValueError):  # invalid settings must not hide the code
         settings = settings_of(home)
         if port := settings.listen_port or last_port(home):
-            hosts = dialable_hosts((settings.listen_host,), include_loopback=False)
+            ipv6 = ("::",) if settings.listen_host in WILDCARDS else ()
+            hosts = dialable_hosts((settings.listen_host, *ipv6), include_loopback=False)
             return inviting_addresses(format_address(host, port) for host in hosts)
     return ()
 

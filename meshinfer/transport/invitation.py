@@ -82,13 +82,16 @@ def read_address(text: str) -> str:
 
 
 def inviting_addresses(announced: Iterable[str]) -> tuple[str, ...]:
-    """Those of this node's addresses that keep the line short: the first of each interface, and loopback only if it has no other."""
+    """Those of this node's addresses that keep the line short: the first of each interface.
+
+    Loopback and IPv6 link-local addresses are a last resort. A Mac has several of those that lead nowhere.
+    """
     interfaces = {each.ip: adapter.name for adapter in network_adapters() for each in adapter.addresses}
     external: dict[str, str] = {}
     local: list[str] = []
     for address in announced:
         ip = ipaddress.ip_address(parse_address(address)[0])
-        if ip.is_loopback:
+        if ip.is_loopback or (ip.version == 6 and ip.is_link_local):
             local.append(address)
         else:
             external.setdefault(interfaces.get(ip, address), address)

@@ -105,6 +105,7 @@ def test_many_addresses_of_one_interface_do_not_displace_the_vpn(monkeypatch: py
         "en0": ["192.168.1.20", *(f"2001:db8::{n}" for n in range(1, 10))],
         "utun4": ["100.64.0.7", "fd7a::7"],
         "wg0": ["fd00::2"],
+        "awdl0": ["fe80::1"],
         "lo0": ["127.0.0.1"],
     }
     adapters = [
