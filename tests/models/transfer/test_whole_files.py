@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -96,9 +97,7 @@ async def test_chunks_do_not_queue_up_on_a_slow_link(there: ModelStore, autojump
             queued.append(link.statistics().tasks_waiting)
         return there.read_chunk(request)
 
-    await read_ranges(
-        info_of(there), [FileRange("model.safetensors", 0, 30 * CHUNK_BYTES)], read, lambda _: trio.sleep(0)
-    )
+    await read_ranges(info_of(there), [FileRange("model.safetensors", 0, 30 * CHUNK_BYTES)], read, AsyncMock())
     assert len(queued) == 30
     assert max(queued) <= 2
 
