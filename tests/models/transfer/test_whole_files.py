@@ -196,8 +196,11 @@ async def test_a_short_chunk_is_a_protocol_error(there: ModelStore, here: ModelS
 async def test_a_lost_chunk_is_requested_again_and_a_lost_peer_is_an_error(
     there: ModelStore, here: ModelStore, autojump_clock: MockClock
 ) -> None:
-    def lose_some(number: int, _request: ModelChunkRequest, data: bytes) -> bytes:
-        if number % 3 == 0:
+    lost: list[ModelChunkRequest] = []
+
+    def lose_some(number: int, request: ModelChunkRequest, data: bytes) -> bytes:
+        if number % 3 == 0 and lost.count(request) < 3:  # a chunk has four attempts
+            lost.append(request)
             raise PeerLost("gone for a moment")
         return data
 
