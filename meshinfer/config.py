@@ -82,6 +82,8 @@ class Settings:
     request_stall_seconds: float = field(default=600.0, kw_only=True)
     """A request fails after this time without progress. Loading, prefill, tokens, and the work of requests that it waits for
     count as progress. 0: never."""
+    node_wait_seconds: float = field(default=600.0, kw_only=True)
+    """How long a response waits for a laptop that its model needs, and how long this node keeps its layers for that. 0: never."""
     peers: tuple[str, ...] = ()
     """`host:port` of other agents, for networks that filter multicast. One is enough."""
     discovery: bool = True

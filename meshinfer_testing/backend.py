@@ -74,6 +74,8 @@ class Script:
     """Number of prompt tokens that were not computed."""
     pause: Literal["loading", "repairing"] = "loading"
     """The phase in the heartbeats of `pace`."""
+    waits_for: str = ""
+    """The node that those heartbeats name."""
 
 
 class FakeBackend:
@@ -354,7 +356,7 @@ class FakeBackend:
             if script.fail is not None and script.fail_after_tokens == index:
                 raise script.fail
             if index > 0 and script.pace is not None:
-                await self._wait_with_heartbeats(script.pace, script.pause, events)
+                await self._wait_with_heartbeats(script.pace, script.pause, events, script.waits_for)
             await events.send(self._generated(request, index, token_id))
         if script.fail is not None:
             raise script.fail
@@ -362,10 +364,10 @@ class FakeBackend:
         await events.send(Finished(reason, NODE_IDS))
 
     async def _wait_with_heartbeats(
-        self, event: trio.Event, phase: Literal["loading", "repairing"], events: EventStream
+        self, event: trio.Event, phase: Literal["loading", "repairing"], events: EventStream, waits_for: str = ""
     ) -> None:
         while not event.is_set():
-            await events.send(Waiting(phase, 0.5))
+            await events.send(Waiting(phase, 0.5, waits_for))
             with trio.move_on_after(_HEARTBEAT_SECONDS):
                 await event.wait()
 

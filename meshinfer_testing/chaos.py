@@ -158,6 +158,8 @@ class Scenario:
     """The model's caches cannot be truncated, so it needs snapshots."""
     has_images: bool = False
     """The prompts begin with two images, of which they share the first. The second is bidirectional."""
+    refuses_new: bool = False
+    """Requests that arrive during the fault may be refused. The first client's has begun by then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,6 +301,20 @@ def scenarios() -> tuple[Scenario, ...]:
     lost = (Fault("kill", "first"), Fault("kill", "middle"))
     found.append(Scenario("kill first and middle at once, and the model fits nowhere", lost, nodes=3, ends="error"))
     return tuple(found)
+
+
+def gap_scenarios() -> tuple[Scenario, ...]:
+    """The model needs every node, and one is away for a while. Only the simulation plays them."""
+    deeds: tuple[Deed, ...] = ("cut off", "stop", "kill", "deafen", "mute")
+    parts: tuple[Part, ...] = ("first", "middle", "last", "planner")
+    faults = [Fault(deed, part, seconds=seconds) for deed in deeds for part in parts for seconds in (3.0, 60.0)]
+    faults += [Fault(deed, "origin", seconds=60.0) for deed in deeds[:2]]
+    faults += [Fault(deed, "last", "prefill", 30.0) for deed in deeds[:3]]
+    named = {f"{each.deed} {each.part} at {each.moment} for {each.seconds:.0f} s": (each,) for each in faults}
+    both = {"stop first, and kill last": (Fault("stop", "first", seconds=40.0), Fault("kill", "last", seconds=25.0))}
+    return tuple(
+        Scenario(f"no spare memory: {name}", made, nodes=3, refuses_new=True) for name, made in (named | both).items()
+    )
 
 
 def memory_scenarios() -> tuple[Scenario, ...]:

@@ -119,6 +119,7 @@ def play(
             model=model,
             others=others,
             mlx_channels=channels,
+            settings={"node_wait_seconds": 10.0} if scenario.ends == "error" else {},  # no node returns
             equip=with_mixed_engines if form.mixes_engines else lambda card: card,
         )
         cluster.network.tell = tell
@@ -200,9 +201,7 @@ class _Run:
             settled, rest = await come_to_rest(cluster, before, self._live)
             rest += await self._serves_again() if self.scenario.ends == "error" else []
             watching.cancel_scope.cancel()
-        violations = [
-            v for answer in self.answers for v in answer_violations(answer, self.cast.ends(answer.client))
-        ] + rest
+        violations = [v for answer in self.answers for v in answer_violations(answer, self._ends(answer))] + rest
         violations += faults_not_made(self.scenario.faults, self.made) + self.witness.violations + list(self._orphaned)
         return Outcome(
             self.scenario.name,
@@ -213,6 +212,10 @@ class _Run:
             float(self.witness.recompute_seconds[self._session]),
             settled,
         )
+
+    def _ends(self, answer: ObservedAnswer) -> str:
+        is_new = answer.client != "first" and not answer.got
+        return "either" if is_new and self.scenario.refuses_new else self.cast.ends(answer.client)
 
     # --- roles ----------------------------------------------------------------------------------
 

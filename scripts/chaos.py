@@ -58,6 +58,7 @@ from meshinfer_testing.chaos import (
     Outcome,
     Scenario,
     cache_scenarios,
+    gap_scenarios,
     machine_scenarios,
     memory_scenarios,
     scenarios,
@@ -356,7 +357,11 @@ def main() -> int:
     def is_chosen(scenario: Scenario) -> bool:
         return not given.only or any(part in scenario.name for part in given.only)
 
-    chosen = [scenario for scenario in (*scenarios(), *memory_scenarios(), *cache_scenarios()) if is_chosen(scenario)]
+    chosen = [
+        scenario
+        for scenario in (*scenarios(), *memory_scenarios(), *cache_scenarios(), *gap_scenarios())
+        if is_chosen(scenario)
+    ]
     report, began = Report(), time.monotonic()
     now = datetime.now(UTC)
     report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC\n")

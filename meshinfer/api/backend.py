@@ -90,6 +90,10 @@ class MemberEntry:
     cause: str
     since: float
     """On this node's monotonic clock."""
+    awaited_by: tuple[ModelId, ...] = ()
+    """The models that wait for its return."""
+    model_ids: tuple[ModelId, ...] = ()
+    """If it is away: the models that it stores."""
 
 
 class MeshCaches(Protocol):
@@ -232,3 +236,9 @@ class Backend(Protocol):
     async def ready(self) -> tuple[bool, str]:
         """Whether this node can generate (its tasks respond, not only the event loop), and if not, why."""
         ...
+
+
+def nameable_models(backend: Backend) -> list[ModelId]:
+    """The models that a request may mean. A name keeps its meaning while the only node with that model is away."""
+    away = (model_id for member in backend.members() for model_id in member.model_ids)
+    return list(dict.fromkeys((*(entry.model_id for entry in backend.models()), *away)))

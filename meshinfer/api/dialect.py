@@ -212,7 +212,10 @@ class Dialect(Protocol):
         return data_event(openai_body(error))  # without [DONE], which means that the response is complete
 
     def sign_of_life(self, waiting: Waiting | None) -> bytes:
-        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
+        if waiting is None:
+            return comment("alive")
+        phase = comment(f"{waiting.phase} {waiting.done:.0%}")
+        return phase + comment(f"waiting for {waiting.waits_for}") if waiting.waits_for else phase
 
     def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
         """The body of a response that is not streamed."""

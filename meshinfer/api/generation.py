@@ -35,6 +35,7 @@ from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.absences import NodeAway
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
@@ -156,7 +157,7 @@ class Generation:
             try:
                 return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
             except (NoRoom, MissingExtra) as error:
-                if needed:
+                if needed or isinstance(error, NodeAway):
                     raise
                 log.warning("%s does not get the images of tool results: %s", card.model_id, error)
         elif needed:

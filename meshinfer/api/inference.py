@@ -18,7 +18,7 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
-from meshinfer.api.backend import Backend
+from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
@@ -94,7 +94,7 @@ class InferenceApi:
         async def respond(request: Request) -> GenerationResponse:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
             await take_found_model(self._backend, given.get("model"))
-            held = [entry.model_id for entry in self._backend.models()]
+            held = nameable_models(self._backend)
             body = with_mesh_name(given, lambda: held)
             request_id = request.state.request_id
             name = given.get("model")

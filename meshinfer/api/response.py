@@ -98,7 +98,7 @@ class GenerationResponse:
             if event is None:
                 await out.write(self._dialect.sign_of_life(waiting))
             elif isinstance(event, Waiting):
-                is_new_phase = waiting is None or event.phase != waiting.phase
+                is_new_phase = waiting is None or (event.phase, event.waits_for) != (waiting.phase, waiting.waits_for)
                 waiting = event
                 if not (out.begun and is_new_phase):
                     continue

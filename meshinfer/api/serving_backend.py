@@ -49,6 +49,7 @@ class ServingBackend:
         """
         self._serving = serving
         self._this_node = serving.this_node
+        self._waits = serving.planner.node_waits
         self._text_directory = text_directory
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
@@ -117,7 +118,14 @@ class ServingBackend:
         )
 
     def members(self) -> tuple[MemberEntry, ...]:
-        return self._members()
+        members, awaited = {each.node_id: each for each in self._members()}, self._waits.awaited()
+        for node, away in self._waits.absences().absent.items():
+            # Membership knows only neighbours, and forgets them after ten minutes.
+            if node in awaited or (node in members and members[node].state == "dead"):
+                entry = members.get(node) or MemberEntry(node, "", "dead", "no node reaches it", away.since)
+                waiting, stored = tuple(awaited.get(node, ())), tuple(sorted(away.model_ids))
+                members[node] = replace(entry, name=away.card.name, awaited_by=waiting, model_ids=stored)
+        return tuple(members.values())
 
     def warnings(self) -> tuple[Warned, ...]:
         return self._warnings()
@@ -126,7 +134,7 @@ class ServingBackend:
         return self._join_code
 
     async def model_card(self, model_id: ModelId) -> ModelCard:
-        return (await self._this_node.model_cards.get(model_id)).card
+        return (await self._waits.briefly(model_id, self._this_node.model_cards.get)).card
 
     async def card_for_plan(self, model_id: ModelId) -> ModelCard:
         return (await self._this_node.card_for_plan(model_id))[0]
@@ -135,7 +143,7 @@ class ServingBackend:
         return await self._serving.planner_client.growth.usable_context(model_id)
 
     async def text_directory(self, model_id: ModelId) -> Path:
-        return await self._text_directory(model_id)
+        return await self._waits.briefly(model_id, self._text_directory)
 
     async def fetch(self, model_id: ModelId, progress: Callable[[int, int], None]) -> None:
         await self._this_node.model_path(model_id, progress)

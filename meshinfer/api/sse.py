@@ -37,4 +37,5 @@ def typed_event(value: Mapping[str, Any]) -> bytes:
 
 
 def comment(text: str) -> bytes:
-    return f": {text}\n".encode()
+    """One line, whatever `text` contains."""
+    return f": {' '.join(text.splitlines())}\n".encode()

@@ -156,15 +156,23 @@ def open_stream(url: str, api_key: str, method: str, path: str, body: Any = None
         yield response.iter_lines()
 
 
-def events_in(lines: Iterator[str], on_repair: Callable[[], None] = lambda: None) -> Iterator[Any]:
-    """The JSON of each server-sent event. Calls `on_repair` when comments in the stream report a failover."""
-    repairing = False
+def events_in(
+    lines: Iterator[str], on_repair: Callable[[], None] = lambda: None, on_wait: Callable[[str], None] = lambda _: None
+) -> Iterator[Any]:
+    """The JSON of each server-sent event.
+
+    Calls `on_repair` when comments in the stream report a failover, and `on_wait` with the nodes that it waits for.
+    """
+    repairing, waiting = False, ""
     for line in lines:
         if line.startswith(": repairing") and not repairing:
             repairing = True  # report each failover once
             on_repair()
+        elif line.startswith(": waiting for ") and line != waiting:
+            waiting = line
+            on_wait(line.removeprefix(": waiting for "))
         elif line.startswith("data:"):
-            repairing = False
+            repairing, waiting = False, ""
             if (data := line.removeprefix("data:").strip()) == "[DONE]":
                 return
             yield checked_event(data)

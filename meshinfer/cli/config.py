@@ -54,6 +54,7 @@ _ZERO_MEANS = {
     "request_deadline_seconds": "no limit",
     "disk_cache_bytes": "automatic",
     "disk_cache_seconds": "never delete",
+    "node_wait_seconds": "never wait",
     "listen_port": "any free port",
     "api_port": "any free port",
 }

@@ -26,6 +26,7 @@ from meshinfer.cli.options import (
     model_name,
 )
 from meshinfer.cli.plan import route
+from meshinfer.cli.progress import waiting_text
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.status import name_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
@@ -105,7 +106,11 @@ def ps(
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
     nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
+    is_broken = any(each["state"] == "broken" for each in instances)
+    awaited = get(url, api_key, "/instance").get("waiting_for", []) if is_broken else []
+    named = {each["node_id"]: each for each in awaited} | nodes
     for each in instances:
+        state = waiting_text(each["model_id"], awaited) or _state(each)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (seat.get("runs_on") or nodes[seat["node_id"]]["accelerator"] for seat in live)
         table.add_row(
@@ -114,8 +119,8 @@ def ps(
             printable("; ".join(dict.fromkeys(processors))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
             "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
-            _state(each) + (", pinned" if each["model_id"] in pinned else ""),
-            route(each, nodes),
+            state + (", pinned" if each["model_id"] in pinned else ""),
+            route(each, named),
             *([each["instance_id"]] if verbose else []),
         )
     out.print(table, crop=False)

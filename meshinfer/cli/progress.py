@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +73,12 @@ def transfer_text(transfer: dict[str, Any]) -> str:
         return str(transfer["step"])
     text = f"{done / total:.0%} of {format_bytes(total)}"
     return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
+
+
+def waiting_text(model_id: str, awaited: Iterable[Any]) -> str:
+    """`waiting for ben`, from `waiting_for` of GET /instance. Empty if the model waits for no node."""
+    names = [printable(each["name"]) for each in awaited if model_id in each["model_ids"]]
+    return f"waiting for {' and '.join(names)}" if names else ""
 
 
 def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:

@@ -37,6 +37,7 @@ _SHOWN_AS = {
     "leave_at_battery_percent": "leave_at_battery",
     "disk_cache_bytes": "disk_cache_size",
     "disk_cache_seconds": "disk_cache_age",
+    "node_wait_seconds": "node_wait",
 }
 """Settings that go by the name of their option of `up`. The name of the field is accepted too."""
 _ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
@@ -224,6 +225,8 @@ def _number(field: str, kind: Any, text: str) -> float:
             value = seconds_or_zero(text)
             if field == "disk_cache_seconds" and value and not text[-1].isalpha():  # 7 would be seconds, not days
                 raise _wrong(field, text, "a number with a unit, such as 12h or 7d, or never")
+            if field == "node_wait_seconds" and text.startswith("-"):  # Ollama's "forever" would mean the opposite
+                raise _wrong(field, text, "a duration such as 30m or 12h, or 0")
         elif text.endswith("%") and field in {"memory_reserve", "leave_at_battery_percent"}:
             value = float(text[:-1]) / (100 if field == "memory_reserve" else 1)
         elif field.endswith("_tokens") and text[-1:].lower() == "k":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,14 +17,14 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.load import cache_tokens, is_embedder
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
-from meshinfer.cli.progress import transfer_text
+from meshinfer.cli.progress import transfer_text, waiting_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 # Width of the bars. One cell per layer for models of up to 40 layers, and the row still fits into 80 columns.
 BAR_CELLS = 40
-_STATE_STYLES = {"ready": "green", "loading": "yellow", "linking": "yellow", "leased": "yellow", "placing": "yellow"}
+_STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
 _MOST_REMARKS = 5
 _MANY_LINKS = 8
 """With more nodes than this, a table of all pairs does not fit a terminal."""
@@ -40,17 +40,19 @@ def status(
     """Show the nodes, their links, and which node has which layers of the loaded models."""
     url = agent_url(api, home)
     topology = get(url, api_key, "/topology")
-    instances = get(url, api_key, "/instance")["instances"]
+    loaded = get(url, api_key, "/instance")
+    instances, awaited = loaded["instances"], loaded.get("waiting_for", [])
     here = get(url, api_key, "/node_id")
     at_risk = get(url, api_key, "/topology/losses")
     remarks: dict[str, list[Any]] = {}
     with suppress(MeshinferError):  # an agent of an earlier release has none
         remarks = get(url, api_key, "/topology/remarks")["remarks"] if instances else {}
     if as_json:
-        print_json({"node_id": here, "topology": topology, "instances": instances, **at_risk, "remarks": remarks})
+        print_json({"node_id": here, "topology": topology, **loaded, **at_risk, "remarks": remarks})
         return
-    out.print(mesh(topology, instances, here, home, verbose=verbose, remarks=remarks), crop=False)
-    for line in lost_already(at_risk.get("lost_layers", {})):
+    out.print(mesh(topology, instances, here, home, verbose=verbose, remarks=remarks, awaited=awaited), crop=False)
+    lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
+    for line in lost_already(lost):
         out.print("", Text(with_home(line, home), style="red"), sep="\n")
     nodes = topology["nodes"]
     if len(nodes) > 1 and (
@@ -68,6 +70,7 @@ def mesh(
     *,
     verbose: bool = False,
     remarks: dict[str, list[Any]] | None = None,
+    awaited: Sequence[Any] = (),
 ) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
     nodes: dict[str, Any] = topology["nodes"]
@@ -80,13 +83,25 @@ def mesh(
         parts += ["", *(Text(printable(line)) for line in transfers)]
     if len(nodes) > 1:
         parts += ["", links_table(nodes)]
+    named = {each["node_id"]: each for each in awaited} | nodes
     for instance in instances:
-        parts += ["", layers_of(instance, nodes, verbose=verbose)]
+        shown = _as_waiting(instance) if waiting_text(instance["model_id"], awaited) else instance
+        parts += ["", layers_of(shown, named, verbose=verbose)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
-    if not instances:
+    for each in awaited:
+        missing = f"{each['name']}, missing for {format_wait(each['missing_seconds'])}"
+        lines = (f"{model_id} is waiting for {missing}." for model_id in each["model_ids"])
+        parts += ["", *(Text(printable(line), style="yellow") for line in lines)]
+    if not instances and not awaited:
         parts += ["", Text(with_home("No model is loaded. `meshinfer run MODEL` loads one.", home), style="dim")]
     return Group(*parts)
+
+
+def _as_waiting(instance: Any) -> Any:
+    """An instance whose node is away. Its other seats have not failed."""
+    seats = [{**seat, "state": "waiting"} if seat["state"] == "cut" else seat for seat in instance["seats"]]
+    return {**instance, "state": "waiting", "error": "", "seats": seats}
 
 
 def remark_lines(remarks: list[Any]) -> list[str]:
@@ -215,7 +230,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         (placement["model_id"], "bold"),
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
-        "" if state in {"ready", "broken"} else f" {instance['progress']:.0%}",
+        "" if state in {"ready", "broken", "waiting"} else f" {instance['progress']:.0%}",
         (f"  {about}{named}", "dim"),
     )
     rows: list[RenderableType] = [heading]

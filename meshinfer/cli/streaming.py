@@ -20,7 +20,7 @@ from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
 from meshinfer.cli.load import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
-from meshinfer.cli.progress import loading_text
+from meshinfer.cli.progress import loading_text, waiting_text
 from meshinfer.cli.terminal import Steps, err, out, printable
 
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
@@ -283,7 +283,7 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
 def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) -> Answer:
     answer = Answer(has_max_tokens=bool(body.get("max_tokens") or body.get("max_completion_tokens")))
     with _show_waiting(dials) as stop_showing, open_stream(dials.url, dials.api_key, "POST", path, body) as lines:
-        for chunk in events_in(lines, lambda: page.tell(REPAIR)):
+        for chunk in events_in(lines, lambda: page.tell(REPAIR), lambda names: page.tell(_wait_notice(names))):
             if dropped := chunk.get("dropped_messages"):
                 answer.dropped_messages = dropped
                 page.tell(_dropped_text(dropped))
@@ -297,6 +297,10 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
     if not answer.finish_reason:
         raise PeerLost("the response is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
     return answer
+
+
+def _wait_notice(names: str) -> str:
+    return f"waiting for {printable(names)} … Ctrl-C cancels the response"
 
 
 def _dropped_text(count: int) -> str:
@@ -337,10 +341,12 @@ def _show_waiting(dials: Dials) -> Generator[Callable[[], None]]:
 
 def _current_state(dials: Dials) -> str:
     try:
-        instances = get(dials.url, dials.api_key, "/instance")["instances"]
+        found = get(dials.url, dials.api_key, "/instance")
     except MeshinferError:
         return f"asking {dials.model} …"  # the request itself will report the error
-    for instance in instances:
+    if waiting := waiting_text(dials.model, found.get("waiting_for", ())):
+        return f"{waiting} …"
+    for instance in found["instances"]:
         if instance["model_id"] == dials.model and instance["state"] != "ready":
             return loading_text(instance, dials.url, dials.api_key)
     return f"asking {dials.model} …"

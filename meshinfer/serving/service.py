@@ -49,7 +49,7 @@ class Serving(NamedTuple):
         waits = BlockWaits(this_node, SeatBlocks(this_node, cache_sync.exchange, seats.runners.block_format))
         planner = PlannerService(this_node, seats, waits)
         client = PlannerClient(this_node, planner)
-        seats.on_deletion = client.loads.deleted
+        seats.on_deletion = client.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels, waits), Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
@@ -111,6 +111,7 @@ class Serving(NamedTuple):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.seats.run, name="seats")
             nursery.start_soon(self.planner_client.repairs.run, name="repairs")
+            nursery.start_soon(self.planner.node_waits.run, name="absent nodes")
             nursery.start_soon(self.planner_client.loads.run, self.planner_client.restore, name="remembered loads")
             nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
             if self.demand is not None:

@@ -58,6 +58,8 @@ class Waiting:
     phase: Literal["planning", "placing", "loading", "queued", "prefill", "repairing"]
     done: float
     """Share of the phase, 0 to 1."""
+    waits_for: str = ""
+    """While repairing: the names of the nodes that are away, and without which the response cannot continue now."""
 
 
 @dataclass(frozen=True, slots=True)

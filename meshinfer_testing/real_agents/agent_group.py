@@ -42,6 +42,8 @@ MOST_AGENTS = 16
 SETTLE_SECONDS = 60.0
 SPARE_SECONDS = 10.0
 """An agent starts a spare runner after it was idle for 2 s, or 4 s after it used the last one."""
+NODE_WAIT_SECONDS = 90
+"""Below the deadline of the fault scenarios, in some of which a needed node never returns."""
 PLACE_SECONDS = 180.0
 LEAVE_SECONDS = 60.0
 """Time limit for agents that all end at once: each may first wait for the others to take over its seats."""
@@ -100,6 +102,7 @@ class AgentGroup(Generic[M]):
         agent = agent_process.start(
             home,
             *("--name", name, "--memory", str(self.memory_bytes), "--verbose", "--trust-lan", *reserve),
+            *("--set", f"node_wait={NODE_WAIT_SECONDS}"),
             *options,
             prefix=self.machines.prefix(name),
             environment=self._environment,

@@ -27,6 +27,7 @@ MAY_READ_IT = {
     "models/store.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
     "runner.py": "age of a file",
     "serving/caches/control.py": "order of clears and switches: a hybrid logical clock, as for a model's versions",
+    "serving/placement/waiting.py": "the time since which a node is missing, in messages",
     "text/model.py": "chat templates that contain the date",
     "meshinfer_testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
     "testing/clocks.py": "replaces the wall clock of simulated nodes",

@@ -212,7 +212,7 @@ async def test_hand_over_avoids_nodes_with_blocked_channels(autojump_clock: trio
 
 async def test_requests_that_cannot_be_placed_fail_in_parallel(autojump_clock: trio.testing.MockClock) -> None:
     """Each waits for further reports of blocked paths, but not one after the other."""
-    async with three_of(3) as cluster:
+    async with three_of(3, node_wait_seconds=0) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request((1,), 2))
         first, second, lost = map(cluster.node_of, holders(cluster.nodes[0]))
         assert first is not None

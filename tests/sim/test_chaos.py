@@ -30,6 +30,7 @@ from meshinfer_testing.chaos import (
     Scenario,
     cache_scenarios,
     faults_not_made,
+    gap_scenarios,
     holder_now,
     memory_scenarios,
     scenarios,
@@ -131,6 +132,15 @@ def test_every_promise_holds(scenario: Scenario) -> None:
     for seed in range(SEEDS):
         outcome = play(scenario, seed)
         assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+GAPS = {scenario.name: scenario for scenario in gap_scenarios()}
+
+
+@pytest.mark.parametrize("name", slow_except(list(GAPS), ["no spare memory: stop first, and kill last"]))
+def test_gaps_without_spare_memory_keep_the_promises(name: str) -> None:
+    outcome = play(GAPS[name], 0)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
 WITH_BLOCKS = {scenario.name: scenario for scenario in cache_scenarios()}

@@ -167,7 +167,7 @@ async def test_node_whose_seat_cannot_be_moved_waits_for_answers(seat: int, auto
 
 
 async def test_node_whose_seat_cannot_be_moved_does_not_wait_for_long_answers(autojump_clock: Clock) -> None:
-    async with three_of(3, replace(SPEED, step_seconds=0.1)) as cluster:
+    async with three_of(3, replace(SPEED, step_seconds=0.1), node_wait_seconds=25) as cluster:
         origin, leaver, _ = cluster.nodes
         await place_on(cluster, origin, cluster.nodes)
         begun = trio.Event()

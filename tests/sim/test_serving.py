@@ -18,6 +18,7 @@ from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.placement.election import elect
+from meshinfer.serving.placement.waiting import BRIEF_SECONDS
 from meshinfer.serving.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
@@ -27,6 +28,7 @@ from meshinfer.wire.messages import Lease, OpenChannel, Place, Placed, SeatRef
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
 from tests.sim import whole_agents
 
+SHORT_WAIT = {"node_wait_seconds": 10.0}
 seeds = st.integers(0, 2**32 - 1)
 few = settings(
     max_examples=4,
@@ -37,7 +39,7 @@ few = settings(
 
 
 def simulate(scenario: Callable[[Cluster], Awaitable[None]], seed: int, count: int = 3) -> None:
-    whole_agents.simulate(Cluster(random.Random(seed)), scenario, count)
+    whole_agents.simulate(Cluster(random.Random(seed), settings=SHORT_WAIT), scenario, count)
 
 
 @given(seeds)
@@ -126,7 +128,7 @@ def test_model_that_no_longer_fits_fails_clearly_and_is_served_again_later(seed:
         await cluster.ask(cluster.nodes[0], cluster.request((9,), tokens=4))
         (instance,) = cluster.nodes[0].instances()
         victim = next(n for n in cluster.nodes[1:] if n.node_id in instance.placement.node_ids)
-        with pytest.raises(NoRoom, match="MiB"):
+        with pytest.raises(NoRoom, match=f"needs {victim.name}"):
             await cluster.ask(
                 cluster.nodes[0],
                 cluster.request((9,), tokens=200),
@@ -172,7 +174,7 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
         assert [i.placement.context_tokens for i in origin.instances()] == [WORKLOAD.context_tokens]
 
     model = model_card(layer_bytes=(8 * MIB,) * 8, kv_elements_per_token=4096)
-    whole_agents.simulate(Cluster(random.Random(1), model=model), scenario, 3)
+    whole_agents.simulate(Cluster(random.Random(1), model=model, settings=SHORT_WAIT), scenario, 3)
 
 
 def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
@@ -418,7 +420,7 @@ def test_impossible_requests_fail_without_leftovers(seed: int) -> None:
             cluster.kill(cluster.nodes[key])
         cluster.kill(cluster.nodes[1])
         await cluster.until(lambda: len(node.mesh.topology().nodes) == 1)
-        await refused(cluster.request((1,), tokens=2), NoRoom, "MiB")
+        await refused(cluster.request((1,), tokens=2), NoRoom, "has been missing")
         await cluster.until(lambda: node.serving.this_node.own_card().memory_promised_bytes == 0, timeout_seconds=1.0)
 
     simulate(scenario, seed)
@@ -525,9 +527,9 @@ def test_begun_answer_waits_for_memory_and_reports_that_it_waits(seed: int) -> N
         cluster.kill(cluster.nodes[-1])
         await cluster.until(lambda: len(survivor.mesh.topology().nodes) == 1)
         start = trio.current_time()
-        with pytest.raises(NoRoom):  # a new request fails at once
+        with pytest.raises(NoRoom):  # a new request waits only briefly
             await cluster.ask(survivor, cluster.request((5,), tokens=4))
-        assert trio.current_time() - start < 1.0
+        assert trio.current_time() - start < BRIEF_SECONDS + 1.0
 
     simulate(scenario, seed, count=2)
 

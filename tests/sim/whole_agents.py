@@ -49,9 +49,9 @@ def simulate(cluster: Cluster, scenario: Callable[[Cluster], Awaitable[None]], c
 
 
 @asynccontextmanager
-async def three_of(count: int, speed: FakeSpeed = SPEED) -> AsyncGenerator[Cluster]:
+async def three_of(count: int, speed: FakeSpeed = SPEED, **settings: float) -> AsyncGenerator[Cluster]:
     """For tests with an `autojump_clock`: `count` agents, of which it takes three to hold the model."""
-    cluster = Cluster(random.Random(1), memory_bytes=NODE_BYTES, speed=speed)
+    cluster = Cluster(random.Random(1), memory_bytes=NODE_BYTES, speed=speed, settings=settings)
     async with _playing(cluster, count):
         yield cluster
 

@@ -154,6 +154,7 @@ def _members(members: Iterable[MemberEntry], clock_offset: float) -> dict[str, A
             "state": member.state,
             "cause": member.cause,
             "since": round(member.since + clock_offset),
+            "awaited_by": member.awaited_by,
         }
         for member in members
         if member.state != "alive"

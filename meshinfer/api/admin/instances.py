@@ -31,6 +31,7 @@ from meshinfer.api.admin.previews import (
     refusal_to_json,
 )
 from meshinfer.api.admin.schemas import (
+    AwaitedNode,
     DeletedInstance,
     ForgottenLoad,
     InstanceAnswer,
@@ -42,7 +43,7 @@ from meshinfer.api.admin.schemas import (
     StateAnswer,
     TopologyAnswer,
 )
-from meshinfer.api.backend import Backend
+from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
@@ -258,10 +259,14 @@ class ControlApi(Endpoints):
 
     @route("GET", "/instance", answer=InstancesAnswer)
     async def _instances(self, request: Request) -> Response:
-        """All instances, with the state of each seat."""
+        """All instances, with the state of each seat, and the nodes that models wait for."""
         del request
         found, topology = self._backend.instances(), self._backend.topology()
-        return await json_made_in_thread(lambda: {"instances": [instance_to_json(each, topology) for each in found]})
+        awaited = [_awaited_to_json(each) for each in self._backend.members() if each.awaited_by]
+        more = {"waiting_for": awaited} if awaited else {}
+        return await json_made_in_thread(
+            lambda: {"instances": [instance_to_json(each, topology) for each in found], **more}
+        )
 
     @route("POST", "/instance", answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
     async def _place(self, request: Request) -> Response:
@@ -475,6 +480,16 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "error": instance.error,
         "seats": seats,
         "placement": placement_to_json(instance.placement),
+    }
+
+
+def _awaited_to_json(member: MemberEntry) -> AwaitedNode:
+    seconds = round(trio.current_time() - member.since, 1)
+    return {
+        "node_id": member.node_id,
+        "name": member.name,
+        "missing_seconds": seconds,
+        "model_ids": [*member.awaited_by],
     }
 
 

@@ -81,9 +81,13 @@ class News:
                 self._instances[key] = last  # report nothing until its node counts as lost
         for key, now in self._instances.items():
             last = known.get(key)
-            if last is None or (now.state, now.nodes) != (last.state, last.nodes):
+            is_new = last is None or (now.state, now.nodes) != (last.state, last.nodes)
+            away = [names[node] for node in now.nodes if node not in topology.by_id and node in names]
+            if is_new and now.state == "broken" and away:
+                yield f"{now.model} is waiting for {_listed(away)}, or for other nodes to take over."
+            elif is_new:
                 yield _sentence(now, names, _reason(found[key], names))
-            elif now.state == "ready" and now.pool_tokens != last.pool_tokens:
+            elif last and now.state == "ready" and now.pool_tokens != last.pool_tokens:
                 change = "grew" if now.pool_tokens > last.pool_tokens else "shrank"
                 yield f"The KV cache of {now.model} {change} to {now.pool_tokens} tokens."
         for key, last in known.items():

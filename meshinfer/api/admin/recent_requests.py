@@ -43,14 +43,16 @@ class RequestProgress:
     """Number of failovers during the response."""
     node_ids: tuple[NodeId, ...] = ()
     """The nodes that computed the latest token, in pipeline order."""
+    waits_for: str = ""
+    """As in `wire.requests.Waiting`."""
 
     def note(self, event: GenerateEvent) -> None:
         match event:
             case Waiting():
                 self.repairs += event.phase == "repairing" != self.phase
-                self.phase, self.phase_done = event.phase, event.done
+                self.phase, self.phase_done, self.waits_for = event.phase, event.done, event.waits_for
             case Generated():
-                self.phase, self.phase_done = "answering", 0.0
+                self.phase, self.phase_done, self.waits_for = "answering", 0.0, ""
                 self.output_tokens += 1
                 self.node_ids = event.node_ids
                 self.last_token = trio.current_time()
@@ -79,6 +81,7 @@ class RequestProgress:
             "error_code": self.error_code,
             "phase": self.phase,
             "phase_done": round(self.phase_done, 2),
+            "waits_for": self.waits_for,
             "prompt_tokens": self.prompt_tokens,
             "output_tokens": self.output_tokens,
             "first_token_seconds": None if self.first_token is None else round(self.first_token - self.started, 3),

@@ -46,8 +46,18 @@ class InstanceAnswer(TypedDict):
     placement: Placement
 
 
+class AwaitedNode(TypedDict):
+    """A node that is away, and the models that wait for it."""
+
+    node_id: str
+    name: str
+    missing_seconds: float
+    model_ids: list[str]
+
+
 class InstancesAnswer(TypedDict):
     instances: list[InstanceAnswer]
+    waiting_for: NotRequired[list[AwaitedNode]]
 
 
 class LatestPlacements(TypedDict):

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
-from meshinfer.api.backend import Backend
+from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
@@ -87,11 +87,10 @@ class EmbeddingsApi:
         """llama.cpp serves one model, so its clients name none."""
         if ask.model:
             await take_found_model(self._backend, ask.model)
-        held = [entry.model_id for entry in self._backend.models()]
-        if ask.model:
+            held = nameable_models(self._backend)
             name = mesh_name(ask.model, held)
             return ModelId(name) if name in held else model_id_of(name, held)
-        cards = await facts_in_time(self._backend.model_card, held)
+        cards = await facts_in_time(self._backend.model_card, [entry.model_id for entry in self._backend.models()])
         found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == ask.task]
         if len(found) != 1:
             raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")

@@ -53,7 +53,7 @@ function Running({ request }) {
   return html`<li class="card">
     <div class="row">
       <h3 class="grow">${shortModel(request.model_id)}</h3>
-      <span class="tag busy">${PHASES[phase] ?? phase}${done > 0 && ` ${percent(done)}`}</span>
+      <span class="tag busy">${request.waits_for ? `waiting for ${request.waits_for}` : (PHASES[phase] ?? phase)}${done > 0 && ` ${percent(done)}`}</span>
     </div>
     ${done > 0 && html`<progress value=${done} aria-label=${PHASES[phase]} />`}
     <p>

@@ -15,7 +15,7 @@ export const PHASES = {
 
 /**
  * Ask for an answer, and call `update` with each change of it:
- * `{content, reasoning, phase, done, isFailover, pauses, stats, route, earlier, dropped}`. Returns the last one.
+ * `{content, reasoning, phase, done, isFailover, isAwaiting, pauses, stats, route, earlier, dropped}`. Returns the last one.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
@@ -40,12 +40,13 @@ export async function ask(body, signal, update) {
   let complete = false;
   for await (const { comment, data } of events(response)) {
     if (comment !== undefined) {
+      if (comment.startsWith("waiting for ")) change({ phase: comment.replace("w", "W"), isAwaiting: true });
       const [, phase, done] = comment.match(/^(\w+) (\d+)%$/) ?? [];
       if (!PHASES[phase]) continue;
       if (first !== null) pausedAt ??= seconds();
       // An answer also pauses while its KV cache grows, or while it waits for memory.
       const isFailover = first !== null && (answer.isFailover || phase === "repairing" || lostFrom(answer).length > 0);
-      change({ phase: PHASES[phase], done: Number(done) / 100, isFailover });
+      change({ phase: PHASES[phase], done: Number(done) / 100, isFailover, isAwaiting: false });
       continue;
     }
     if (data === "[DONE]") {

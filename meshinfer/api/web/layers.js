@@ -1,16 +1,22 @@
 // Which node has which layers of a model, as one bar, and other facts of a placement.
 
-import { count, layerRanges } from "./format.js";
+import { count, layerRanges, listed } from "./format.js";
 import { html } from "./html.js";
 import { nodeColour, nodeName, useLive } from "./live.js";
 
 /** The state of an instance: the tone of its tag, and its words. */
-export const STATES = {
+const STATES = {
   placing: ["busy", "reserving memory"],
   loading: ["busy", "loading"],
   ready: ["good", "ready"],
   broken: ["bad", "stopped"],
 };
+
+/** The entry of `STATES` for an instance, or the laptops that it waits for. */
+export function useInstanceState({ model_id: model, state }) {
+  const names = Object.values(useLive().members).filter((one) => one.awaited_by.includes(model)).map((one) => one.name);
+  return names.length ? ["busy", `waiting for ${listed(names)}`] : STATES[state];
+}
 
 /** An entry for a list of facts: the KV cache that all answers share. An embedder has none. */
 export function Pool({ placement: { context_tokens: context, concurrency, embedder } }) {

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
-import { Engines, Layers, Pool, STATES } from "./layers.js";
+import { Engines, Layers, Pool, useInstanceState } from "./layers.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
@@ -50,7 +50,7 @@ function Instance({ instance }) {
   const loading = useAction();
   const sum = (field) => instance.seats.reduce((total, seat) => total + (seat[field] ?? 0), 0);
   const sessions = Math.max(...instance.seats.map((seat) => seat.sessions ?? 0));
-  const [tone, words] = STATES[instance.state];
+  const [tone, words] = useInstanceState(instance);
   const unload = () => {
     const ending = instance.placement.embedder ? "Running requests may" : `${count(sessions, "request")} will`;
     if (sessions > 0 && !confirm(`${ending} end with an error. Unload anyway?`)) return;
@@ -72,7 +72,7 @@ function Instance({ instance }) {
       <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />
     </dl>
     <${Why} instance=${instance} />
-    ${instance.error && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}
+    ${instance.error && tone === "bad" && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}
     <${Problem} ...${unloading.failure ?? loading.failure} model=${model} />
     <div class="row actions"><button type="button" disabled=${unloading.busy} onClick=${unload}>${unloading.busy ? "Unloading …" : "Unload"}</button></div>
   </li>`;

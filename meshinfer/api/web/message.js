@@ -93,14 +93,16 @@ function Waiting({ message }) {
   const own = Object.values(requests)
     .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === message.model)
     .sort((one, other) => other.started - one.started)[0];
-  const phase = message.phase || PHASES[own?.phase] || "Waiting for the first token";
+  const phase = message.phase || (own?.waits_for && `Waiting for ${own.waits_for}`) || PHASES[own?.phase] || "Waiting for the first token";
   const done = message.phase ? message.done : (own?.phase_done ?? 0);
   const instance = Object.values(instances).find((one) => one.model_id === message.model);
   const where = instance && phase === PHASES.loading ? ` on ${placesOf(instance)}` : "";
+  const cause = message.isFailover ? `${left(lostFrom(message))}. ` : "";
+  const outlook = message.isAwaiting ? "The response is paused and will resume by itself." : `${cause}The response will resume shortly.`;
   return html`<div class="waiting">
     <span class="dots" aria-hidden="true"><i /><i /><i /></span>
     <span>
-      ${message.content && html`<strong>${message.isFailover && `${left(lostFrom(message))}. `}The response will resume shortly.</strong> `}
+      ${message.content && html`<strong>${outlook}</strong> `}
       ${phase}${where}${done > 0 ? `: ${percent(done)}` : " …"}
     </span>
     ${done > 0 && html`<progress value=${done} aria-label=${phase} />`}

@@ -3,7 +3,7 @@
 import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed } from "./format.js";
 import { html, useMemo, useSize, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { joinedSeats, Layers, STATES } from "./layers.js";
+import { joinedSeats, Layers, useInstanceState } from "./layers.js";
 import { arrange, between } from "./layout.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { activityOf, hopsOf } from "./traffic.js";
@@ -153,7 +153,7 @@ function joined(links) {
 /** One model from its first layer to its last. Pointing at it dims the others. */
 function Pipeline({ instance, onChoose }) {
   const { answers, isPrefill, speed: tokensPerSecond } = instance.activity;
-  const [tone, state] = STATES[instance.state];
+  const [tone, state] = useInstanceState(instance);
   const working = instance.placement.embedder ? "embedding" : isPrefill ? "prefill" : [count(answers, "request"), tokensPerSecond > 0 && speed(tokensPerSecond)].filter(Boolean).join(" · ");
   const [choose, leave] = [() => onChoose(instance.instance_id), () => onChoose(null)];
   return html`<li class="card" tabindex="0" onPointerEnter=${choose} onFocus=${choose} onPointerLeave=${leave} onBlur=${leave}>

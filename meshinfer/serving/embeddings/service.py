@@ -14,6 +14,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
 from meshinfer.planning.model_card import EmbedderCard
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.embeddings.dispatch import EmbedJob
 from meshinfer.serving.embeddings.lanes import Lanes
 from meshinfer.serving.instances import Instance
@@ -58,7 +59,8 @@ class EmbedRequests:
         return b"".join(job.vectors)
 
     async def _attempt_until_done(self, job: EmbedJob, card: EmbedderCard, progressed: Callable[[], None]) -> None:
-        model_id, mesh, retries = job.request.model_id, self._this_node.mesh, Retries()
+        model_id, mesh = job.request.model_id, self._this_node.mesh
+        retries = Retries(self._this_node.settings.node_wait_seconds)
         watch, avoid = mesh.changes(), frozenset[NodeId]()
         begun: Begun | None = None
         lanes: Lanes | None = None
@@ -80,10 +82,11 @@ class EmbedRequests:
                         at_end.callback(lanes.remove, job)
                     await lanes.complete(job, instance)
                 except MeshinferError as error:
-                    if isinstance(error, MemoryInUse):
-                        wait_for(error.models)
+                    if isinstance(error, MemoryInUse | NodeAway):
+                        wait_for(error.models if isinstance(error, MemoryInUse) else ())
                         progressed()
                     retries.done = len(job.vectors) - job.missing
+                    retries.has_begun = lanes is not None
                     pause = retries.failed(error, trio.current_time(), had_instance=instance is not None)
                 else:
                     return

@@ -100,6 +100,14 @@ class NextPlacements:
             raise self._backed_off(backoffs)
         return [], refusals
 
+    async def same_seats(
+        self, card: ModelCard, instance_id: InstanceId, placement: Placement, silent: frozenset[NodeId]
+    ) -> list[Plan]:
+        """The plan with the seats of an earlier placement of the instance, if they are possible now."""
+        among = with_memory_of(self._this_node.mesh.topology(), instance_id).without(silent)
+        plans = await self._repairs(card, instance_id, placement, (None,) * len(placement.seats), among)
+        return [each for each in plans if each.placement.seats == placement.seats]
+
     async def _repairs(
         self,
         card: ModelCard,
@@ -198,6 +206,20 @@ def _is_held(seat: Seat, report: SeatReport | None, instance_id: InstanceId, amo
         ):
             return True
     return False
+
+
+def is_faster_to_go_back(repair: Instance, before: Placement, among: Topology) -> bool:
+    """Whether `before`, whose nodes are all back, would serve sooner than the repair that has replaced it."""
+    new = repair.placement
+    loading = [seat for seat, report in zip(new.seats, repair.reports, strict=True) if report is None or report.loads]
+    if any(
+        seat.node_id not in among.by_id
+        or not has_files(among.by_id[seat.node_id], new, seat.start, seat.end, seat.rank, seat.ranks)
+        for seat in loading
+    ):
+        return True
+    returned = (seat for seat in before.seats if seat.node_id not in new.node_ids)
+    return bool(loading) and all(_is_held(seat, None, repair.instance_id, among) for seat in returned)
 
 
 def loaded_ahead(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:

@@ -53,7 +53,7 @@ from meshinfer.serving.reachability import while_within_reach, within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import PLACE, Place, Placed
+from meshinfer.wire.messages import PLACE, Deletion, Place, Placed
 from meshinfer.wire.requests import NotReady, Waiting
 
 log = logging.getLogger(__name__)
@@ -79,6 +79,7 @@ class PlannerClient:
         self._local_planner = planner
         self.choice = InstanceChoice(this_node, planner.is_deleted)
         self.is_deleted, self.is_extra, self.idle_seconds = planner.is_deleted, planner.is_extra, planner.idle_seconds
+        self.node_waits = planner.node_waits
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)
@@ -112,6 +113,7 @@ class PlannerClient:
 
         Raises:
             UnknownModel, NoRoom, BadInput, PeerLost: the planner's error.
+            NodeAway: the model waits for a node.
             NotReady: the instance broke, or was deleted or replaced before it was ready.
             Refused: the instance that serves this request, or was to serve it, was deleted.
         """
@@ -140,7 +142,9 @@ class PlannerClient:
                 instance = usable()
                 if instance is None:
                     try:
-                        placed = await self._place_for_request(ask, tokens, is_repair=broken is not None)
+                        await self.node_waits.check_repair_is_due(model_id, tokens)
+                        async with self.node_waits.explaining(model_id, tokens, unless=(MemoryInUse,)):
+                            placed = await self._place_for_request(ask, tokens, is_repair=broken is not None)
                     except Refused as error:  # deleted while it was being placed, but this request still needs it
                         raise NotReady(error) from error
                     instance = await self.see(placed)
@@ -182,7 +186,8 @@ class PlannerClient:
         with self.eviction.claim() as wait_for:
             while True:
                 try:
-                    return await self.see(await self.eviction.place_first([ask], True))
+                    async with self.node_waits.explaining(ask.model_id, unless=(MemoryInUse, PeerLost)):
+                        return await self.see(await self.eviction.place_first([ask], True))
                 except MemoryInUse as error:
                     if trio.current_time() >= give_up_at:
                         raise
@@ -191,6 +196,7 @@ class PlannerClient:
 
     async def restore(self, model_id: ModelId) -> None:
         """Place a model that is pinned, or that the user had loaded. Only a pinned one evicts others."""
+        await self.node_waits.check_repair_is_due(model_id)
         settings, chosen = self._this_node.settings, self._last_load(model_id)
         if model_id in self.loads.pinned():
             card = (await self._this_node.model_cards.get(model_id)).card
@@ -278,6 +284,11 @@ class PlannerClient:
                 expected=f"one of {[i.instance_id for i in self._this_node.instances()] or 'none: nothing is placed'}",
             )
         return await self._local_planner.delete(found, is_automatic=is_automatic)
+
+    def deleted(self, deletion: Deletion) -> None:
+        """Call this for every deletion of an instance."""
+        self.loads.deleted(deletion)
+        self.node_waits.absences().forget(deletion.instance_id)
 
     async def free_if_idle(self, model_id: ModelId) -> bool:
         """Free the model's instances that have a seat on this node. False if there is none, or if one has sessions."""

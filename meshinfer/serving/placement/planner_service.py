@@ -57,9 +57,11 @@ from meshinfer.serving.placement.next_placements import (
 )
 from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
+from meshinfer.serving.placement.waiting import NodeWaits
 from meshinfer.serving.seats.service import LEAVING, SeatService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import LAST_EPOCH
+from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import (
     DELETE,
@@ -107,6 +109,11 @@ class PlannerService:
         self._candidates = NextPlacements(this_node)
         self._planning = Locks[ModelId]()
         """Serialises the placement of each model."""
+        self.node_waits = NodeWaits(this_node)
+        self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
+        """For repairs that this node has placed without an absent node: their epoch, and the instance before the loss."""
+        self.missed_deletions: dict[InstanceId, tuple[Instance, bool]] = {}
+        """Deleted instances of which a node has not confirmed that, and whether the deletion was automatic."""
         this_node.transport.serve(PLACE, self._on_place)
 
     async def preview(
@@ -154,7 +161,7 @@ class PlannerService:
             Refused: the instance was deleted while it was being placed.
         """
         await self._await_resumed()
-        await self._await_blocked_reports(ask.model_id)  # before taking the lock, so that requests wait in parallel
+        await self._await_link_reports(ask.model_id)  # before taking the lock, so that requests wait in parallel
         async with self._planning.hold(ask.model_id):
             if (existing := self._usable_instance(ask)) is not None:
                 return _placed(existing)
@@ -229,13 +236,27 @@ class PlannerService:
             Refused: it was deleted meanwhile.
         """
         await self._await_resumed()
-        await self._await_blocked_reports(instance.placement.model_id)
+        await self._await_link_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
             old = self._this_node.instance(instance.instance_id, instance.epoch)
             if old and old.state == "broken" and not self.stand_ins(old):
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
                 ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
                 await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)
+
+    async def go_back(self, repair: Instance, before: Placement) -> None:
+        """Abandon a repair for the placement that it replaced. Raises as `repair` does."""
+        await self.node_waits.settle(replace(repair, placement=before))
+        card = await self._card_for(Place(before.model_id, Workload(draft=before.draft), Constraints()))
+
+        async def candidates(silent: frozenset[NodeId]) -> Candidates:
+            plans = await self._candidates.same_seats(card, repair.instance_id, before, silent)
+            current = self._this_node.instance(repair.instance_id)
+            return plans if current and current.state != "ready" else (), ()
+
+        async with self._planning.hold(before.model_id):
+            if self._this_node.instance(repair.instance_id, repair.epoch):
+                await self._place_best(repair.instance_id, repair.epoch + 1, candidates, is_repair=True)
 
     async def give_away(self, instance: Instance, leaving: NodeId) -> Placed:
         """Move the seats that `leaving` holds of `instance` to other nodes.
@@ -302,6 +323,8 @@ class PlannerService:
         connected = live & {self._this_node.node_id, *self._this_node.transport.peers()}
         planner = possible_planners(self._this_node, instance.placement.model_id)
         freed, unconfirmed = await self._calls.tell_all(holders.union(connected, planner), DELETE, deletion)
+        if not holders.isdisjoint(unconfirmed):
+            self.missed_deletions[instance.instance_id] = instance, is_automatic
         reported = {node: size for node, size in freed.items() if size or node in holders}
         return reported, tuple(node for node in unconfirmed if node in holders)
 
@@ -319,14 +342,16 @@ class PlannerService:
         """Wait until this node is no longer resuming from suspend: some time has passed, or another node was heard."""
         await wait_until(lambda: not self._this_node.mesh.is_resuming(), RESUME_POLL_SECONDS)
 
-    async def _await_blocked_reports(self, model_id: ModelId) -> None:
-        """If an instance broke at a blocked path, wait for further reports of blocked paths.
+    async def _await_link_reports(self, model_id: ModelId) -> None:
+        """Before a repair, wait for the links of nodes that have just returned, and for further reports of blocked paths.
 
         One report does not tell which end of the path to replace. If two seats could not dial the same node, both
         report that within 0.1 s.
         """
         blocked = self._this_node.mesh.topology().blocked
-        broken = (each for each in self._not_deleted(model_id) if each.state == "broken")
+        broken = [each for each in self._not_deleted(model_id) if each.state == "broken"]
+        for instance in broken:
+            await self.node_waits.settle(instance)
         if any(uses_any(each.placement, blocked) for each in broken):
             await trio.sleep(NEWS_SECONDS)
 
@@ -363,7 +388,15 @@ class PlannerService:
             return await self._candidates.best_first(ask, replace(card, draft=None), instance_id, old, silent)
 
         fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates)
-        return await self._place_best(instance_id, epoch, fixed, is_repair=old is not None)
+        before = next(
+            (each for each in self.node_waits.absences().interrupted() if each.instance_id == instance_id), None
+        )
+        if before:  # it may have left the view with its only node, which still holds that epoch
+            epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
+        placed = await self._place_best(instance_id, epoch, fixed, is_repair=old is not None)
+        if before and satisfies(before.placement, ask):
+            self.substitutes[instance_id] = placed.epoch, before
+        return placed
 
     async def _card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
         """The model's card with the draft model that `ask` names, or else with that of `old`."""

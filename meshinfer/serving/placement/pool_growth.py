@@ -55,6 +55,7 @@ class PoolGrowth:
 
         If the model does not fit beside the pinned ones, this is what it would have without them. If it does not fit at all, it
         is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.
+        For the same reason, nodes that were lost lately still count.
         """
         card = (await self._this_node.model_cards.get(model_id)).card
         if card.embedder:
@@ -78,10 +79,12 @@ class PoolGrowth:
     ) -> int:
         """The longest context in the memory that the `kept` models leave."""
         freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
+        expected = {each.node_id: each for each in self._planner.node_waits.expected_cards(card.model_id)}
+        staying = {each.node_id: each for each in self._this_node.mesh.topology().nodes if not each.takes_nothing}
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
-            for node in self._this_node.mesh.topology().nodes
-            if not node.takes_nothing and engines_on(node, card) and (not only_on or node.node_id in only_on)
+            for node in (expected | staying).values()
+            if engines_on(node, card) and (not only_on or node.node_id in only_on)
         ]
         key = (card.digest, kv_format, constraints, *((each.node_id, free_for(each, card)) for each in nodes))
         known_for, longest = self._longest.get(card.model_id, ((), 0))

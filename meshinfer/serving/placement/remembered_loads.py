@@ -27,6 +27,7 @@ from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.models.catalogue import in_held_form
 from meshinfer.models.forms import stored_in
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
@@ -145,6 +146,8 @@ class RememberedLoads:
         except MemoryInUse:
             return False
         except MeshinferError as error:
+            if isinstance(error, NodeAway) and error.defers_repair:
+                return False
             level = logging.WARNING if model_id in self.pinned() else logging.INFO
             log.log(level, "%s cannot be loaded yet: %s", model_id, error)
         return True

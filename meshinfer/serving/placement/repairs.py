@@ -2,28 +2,32 @@
 
 Every node watches the instances in its view, and repairs those of the models for which it is the elected planner
 (`election`). An instance breaks when a runner fails or a node is lost (`serving.instances`). `planning.repair` proposes
-its next placement, and `planner_service` leases and commits it.
+its next placement, and `planner_service` leases and commits it. `waiting` says when a repair is deferred or abandoned.
 """
 
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import InstanceId
+from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
-from meshinfer.serving.placement.next_placements import loaded_ahead
+from meshinfer.serving.placement.next_placements import is_faster_to_go_back, loaded_ahead
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.planners import is_elected, possible_planners
+from meshinfer.serving.reachability import within_reach
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
 
 log = logging.getLogger(__name__)
 
 REPAIR_SECONDS = 10.0
-"""Minimum interval between repairs of one instance without a request. It prevents flapping if a node comes and goes."""
+"""Minimum interval between repairs of one instance without a request, while the same nodes are lost."""
 REPAIRS_AT_ONCE = 8
 """Maximum parallel repairs of different instances: each may wait 3 s for every silent node, one after the other."""
 
@@ -41,7 +45,7 @@ class Repairs:
     async def run(self) -> None:
         """Repair broken instances of the models for which this node is the elected planner, until cancelled."""
         watch = self._this_node.mesh.changes()
-        not_before: dict[InstanceId, float] = {}
+        not_before: dict[tuple[InstanceId, frozenset[NodeId]], float] = {}
         async with trio.open_nursery() as repairs:
             while True:
                 now = trio.current_time()
@@ -49,13 +53,46 @@ class Repairs:
                 for instance in self._this_node.instances():
                     if instance.state == "broken":  # on every node, since any may be elected next
                         self._planner.remember_failures(instance)
-                    if self._should_repair(instance) and instance.instance_id not in not_before:
-                        not_before[instance.instance_id] = now + REPAIR_SECONDS
+                    lost = frozenset(instance.placement.node_ids - self._this_node.mesh.topology().by_id.keys())
+                    if self._has_missed_deletion(instance):
+                        _, is_automatic = self._planner.missed_deletions.pop(instance.instance_id)
+                        repairs.start_soon(partial(self._planner.delete, instance, is_automatic=is_automatic))
+                    elif before := self._to_go_back_to(instance):
+                        del self._planner.substitutes[instance.instance_id]
+                        repairs.start_soon(self._go_back, instance, before)
+                    elif self._should_repair(instance) and (instance.instance_id, lost) not in not_before:
+                        not_before[instance.instance_id, lost] = now + REPAIR_SECONDS
                         if instance.instance_id not in self._repairing:
                             self._repairing.add(instance.instance_id)
                             repairs.start_soon(self._repair, instance)
                 with trio.move_on_at(min((*not_before.values(), self._this_node.unseen_nodes.next_wakeup(now)))):
                     await watch.changed()
+
+    def _has_missed_deletion(self, instance: Instance) -> bool:
+        """Whether a node that was away has brought back what this node has deleted."""
+        deleted, _ = self._planner.missed_deletions.get(instance.instance_id, (None, False))
+        return (
+            deleted is not None
+            and (deleted.placement.seats, instance.state) == (instance.placement.seats, "broken")
+            and instance.epoch == deleted.epoch
+            and within_reach(self._this_node).issuperset(instance.placement.node_ids)
+        )
+
+    def _to_go_back_to(self, instance: Instance) -> Placement | None:
+        """The placement for which to abandon this repair now."""
+        epoch, before = self._planner.substitutes.get(instance.instance_id, (0, instance))
+        old, node = before.placement, self._this_node
+        if instance.epoch != epoch or instance.state != "loading" or old.seats == instance.placement.seats:
+            return None
+        is_back = (within_reach(node) & node.staying()).issuperset(old.node_ids)
+        return old if is_back and is_faster_to_go_back(instance, old, node.mesh.topology()) else None
+
+    async def _go_back(self, repair: Instance, before: Placement) -> None:
+        log.info("all nodes of %s are back: abandoning its repair", before.model_id)
+        try:
+            await self._planner.go_back(repair, before)
+        except MeshinferError as error:
+            log.info("the repair of %s continues: %s", before.model_id, error)
 
     def _should_repair(self, instance: Instance) -> bool:
         return (
@@ -65,12 +102,17 @@ class Repairs:
         )
 
     async def _repair(self, instance: Instance) -> None:
+        model_id, waits = instance.placement.model_id, self._planner.node_waits
         try:
-            async with self._limiter:
-                if await is_elected(self._this_node, instance.placement.model_id, instance.placement.draft):
+            async with self._limiter, waits.explaining(model_id):
+                if await is_elected(self._this_node, model_id, instance.placement.draft):
+                    await waits.check_repair_is_due(model_id)
                     await self._planner.repair(instance)
+        except NodeAway as error:
+            is_news = not error.defers_repair and error.seconds < REPAIR_SECONDS
+            log.log(logging.WARNING if is_news else logging.DEBUG, "%s could not be repaired: %s", model_id, error)
         except MeshinferError as error:
-            log.warning("%s could not be repaired: %s", instance.placement.model_id, error)
+            log.warning("%s could not be repaired: %s", model_id, error)
         finally:
             self._repairing.discard(instance.instance_id)
 

@@ -85,6 +85,8 @@ class HeldSeat:
     pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
     """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
     cached_tokens: int = 0
+    misses_node: bool = False
+    """It is cut and a node of its placement is gone, which has postponed `lapses_at`."""
 
     @classmethod
     def standby(cls, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> HeldSeat:

@@ -84,6 +84,8 @@ RULES: tuple[tuple[Callable[[SeatInView], object], Decision, str], ...] = (
         "cut",
         "epoch {new} is about to take its place",
     ),
+    # A repair that still loads is abandoned if this node returns with its layers.
+    (lambda it: it.has_newer_epoch and it.instance.state != "ready", "cut", "epoch {new} is loading in its place"),
     (lambda it: it.has_newer_epoch, "drop", "epoch {new} took its place"),
     (lambda it: it.has_other_placement, "drop", "another placement of the same epoch won"),
     (lambda it: it.gone, "cut", "node …{gone} is gone"),

@@ -9,7 +9,7 @@ memory in several pools, such as the RAM and a GPU (`topology.devices`). It gets
       │ lease lapsed         │ runner failed        │ next epoch          │ another seat
       │ or released          ▼                      │ committed           │ was lost
       │                    failed                   └─────── cut ◀────────┘
-      │                      │ after 5 s                      │ after 20 s, or when its memory is needed
+      │                      │ after 5 s                      │ unrepaired, or when its memory is needed
       ▼                      ▼                                ▼
     (gone)                 (gone)                           (gone)
 
@@ -71,8 +71,8 @@ FAILED_LINGER_SECONDS = 5.0
 """How long a failed seat is announced: longer than a quiet node waits before it repeats its card (4 s in a small mesh),
 so that every origin can read the reason."""
 WARM_SECONDS = 20.0
-"""How long layers stay in memory after another seat of the instance was lost. A repair takes a few seconds; 20 s also
-covers a laptop that restarts its agent. Raising it keeps memory from other models."""
+"""How long layers stay in memory after another seat of the instance was lost. A repair takes a few seconds. If a node
+is gone, `Settings.node_wait_seconds` is added. Raising it keeps memory from other programs."""
 AHEAD_SECONDS = 30.0
 """How long a seat that was loaded ahead waits for its epoch. The node that is leaving has 45 s in all. If it dies
 before the hand-over is done, a repair uses these layers within a few seconds."""
@@ -94,8 +94,10 @@ class SeatLedger:
         lease_seconds: float,
         load_stall_seconds: float,
         compile_seconds: float = 0.0,
+        wait_seconds: float = 0.0,
     ) -> None:
         self._node_id = node_id
+        self._wait_seconds = wait_seconds
         self._usable = {MAIN_POOL: usable_bytes}
         self._lease_seconds = lease_seconds
         self._load_stall_seconds = load_stall_seconds + compile_seconds
@@ -453,6 +455,9 @@ class SeatLedger:
                     effects += self._drop(seat, why)
                 case "cut":
                     effects += self._cut(seat, why, now)
+                    if seat.state == "cut" and it.gone and not seat.misses_node:
+                        seat.lapses_at = now + self._wait_seconds + WARM_SECONDS
+                    seat.misses_node = bool(it.gone)
                 case "finish sessions":
                     self._end_promise(seat)
                     seat.is_superseded = True
@@ -475,7 +480,7 @@ class SeatLedger:
             if seat.state in {"leased", "failed"} and now >= seat.lapses_at:
                 del self._seats[seat.key]
             elif seat.state == "cut" and now >= seat.lapses_at:
-                effects += self._drop(seat, f"not repaired within {WARM_SECONDS:.0f} s: {seat.error}")
+                effects += self._drop(seat, f"not repaired in time: {seat.error}")
             elif seat.key.epoch == AHEAD and now >= seat.lapses_at:
                 effects += self._drop(seat, f"no epoch used it within {AHEAD_SECONDS:.0f} s")
             elif seat.alone_since is not None and now >= seat.alone_since + MISSING_GRACE_SECONDS:
@@ -597,7 +602,7 @@ class SeatLedger:
         return sum(seat.held_in(pool) for seat in self._seats.values()) > self._usable.get(pool, 0)
 
     def _cut(self, seat: HeldSeat, why: str, now: float) -> list[SeatEffect]:
-        """Keep the layers for the next epoch, for at most `WARM_SECONDS`: this epoch cannot continue.
+        """Keep the layers for the next epoch, for `WARM_SECONDS`: this epoch cannot continue.
 
         If they are still being loaded, the loading continues, with the same deadline for its next progress.
         """

@@ -103,6 +103,7 @@ class SeatService:
             settings.lease_seconds,
             settings.load_stall_seconds,
             this_node.own_card().compile_seconds,
+            settings.node_wait_seconds,
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
         self.backups = Backups(this_node, self._ledger, self.runners.perform)

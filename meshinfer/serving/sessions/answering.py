@@ -25,6 +25,7 @@ import trio
 
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, MissingExtra, NoRoom, PeerLost, QueueFull
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
@@ -65,7 +66,8 @@ class Answering:
     waits: BlockWaits | None = None
 
     def __post_init__(self) -> None:
-        self.attempts = Attempts(self.request)
+        self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
+        self._waits_for = ""
         self._cache_rules = self.this_node.own_card().cache_rules
 
     async def run(self) -> None:
@@ -102,8 +104,8 @@ class Answering:
                         return
                 continue
             except MeshinferError as error:
-                if isinstance(error, MemoryInUse):
-                    wait_for(error.models)
+                if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
+                    wait_for(error.models if isinstance(error, MemoryInUse) else ())
                     self.progressed()
                 try:
                     pause = attempts.failed(error, trio.current_time(), had_instance=instance is not None)
@@ -111,7 +113,9 @@ class Answering:
                     if not await self._end_at_pool_end():
                         raise
                     return
-                what = error.what  # the advice in the full text is for clients
+                self._waits_for = pause.waits_for if pause else ""
+                # The advice in the full text is for clients.
+                what = f"waiting for {self._waits_for}" if self._waits_for else error.what
             if pause is None:
                 continue
             if what != logged:
@@ -119,7 +123,7 @@ class Answering:
                 log.info(text, self.request.session_id, len(attempts.log.emitted), what)
                 logged = what
             if pause.phase != "repairing" or instance is None:
-                self.events.send_nowait(Waiting(pause.phase, 0.0))
+                self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for))
             elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
                 self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
             await trio.sleep(pause.seconds)
@@ -156,7 +160,8 @@ class Answering:
         wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
         if instance.placement.serves(wanted, images=images):
             return instance
-        await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
+        async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
+            await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
         instance = await self._ready_instance(avoid)
         if instance.placement.pool_tokens < needed:
             raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
@@ -180,6 +185,9 @@ class Answering:
     def _waiting(self, sign: Waiting) -> None:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
             self.progressed()
+            self.attempts.has_begun |= sign.phase == "loading"
+        elif self._waits_for:  # each poll plans again
+            return
         # Once a response was interrupted, its client sees planning as part of the repair.
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
@@ -219,6 +227,7 @@ class Answering:
         attempts.is_at_pool_end = ended = False
         try:
             records = channels.open(session, request.grammar, request.image_files)
+            attempts.has_begun = True
             if attempts.is_interrupted:
                 text = "request %s: its session is reopened in epoch %d of the instance"
                 log.info(text, request.session_id, instance.epoch)

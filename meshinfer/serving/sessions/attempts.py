@@ -4,6 +4,8 @@ Nothing else retries for a request: planners and runners reply once, and the cla
 
     reason of the failure                 a new request               an interrupted response
     ────────────────────────────────────  ──────────────────────────  ─────────────────────────────────
+    a node that it needs is away          waits for 4 s               waits for `node_wait_seconds`
+    the repair is deferred for that node  waits for either            waits for either
     no memory, or no node with the files  fails                       waits for 8 s
     a busy model has the memory           waits for it                waits for it
     the queue of the instance is full     fails                       waits for a slot
@@ -23,8 +25,10 @@ from typing import Literal
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.waiting import BRIEF_SECONDS
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.records import Token
 from meshinfer.wire.requests import GenerateRequest, GenerationFailed, NotReady
@@ -69,8 +73,12 @@ PLACING_TRIES = 3
 """If this many instances in a row do not become ready, the reason of the last one counts. The second may use another node,
 whose files are not damaged. Raising it delays errors that all nodes have."""
 NO_ROOM_SECONDS = 8.0
-"""How long a response in progress waits for free memory, with keep-alives to its client. A live node that was
-declared dead refutes that within seconds, and a restarted agent is back in five. A new request fails at once."""
+"""How long a response in progress waits for free memory, with keep-alives to its client, if no node is away. A new
+request fails at once."""
+RETURNED_SECONDS = 60.0
+"""The same after it has waited for a node. One that has just booted offers its GPUs and its memory only gradually."""
+AWAY_POLL_SECONDS = 0.25, 5.0
+"""Bounds of the interval between attempts while a node is away: a tenth of its absence. Its return ends the pause at once."""
 KEEP_ALIVE_SECONDS = 1.0
 """Interval of keep-alives to the client while a request waits for free memory. It tries again after each, and whenever
 the mesh changes. Also the time between two attempts at a full queue, where each response that ends frees a slot."""
@@ -97,12 +105,23 @@ class Pause:
     """The phase that is reported to the client."""
     seconds: float
     news_seconds: float = 0.0
+    waits_for: str = ""
+    """The names of the nodes that are away."""
 
 
 class Retries:
     """The failures of one request's attempts."""
 
-    def __init__(self) -> None:
+    def __init__(self, wait_seconds: float = 0.0) -> None:
+        """`wait_seconds`: see `Settings.node_wait_seconds`."""
+        self._wait_seconds = wait_seconds
+        self._waited_seconds = 0.0
+        """For nodes, since the last token. A node that crashes at each return must not hold the request forever."""
+        self._waiting_at = math.inf
+        """When the previous attempt failed, if a node was away."""
+        self._first_failure_at = math.inf
+        self.has_begun = False
+        """The mesh has worked for the request: its model loads, or its session was opened."""
         self.done = 0
         """Tokens or vectors that the request has got."""
         self.is_interrupted = False
@@ -122,19 +141,29 @@ class Retries:
 
         `had_instance`: there was a ready instance for the attempt.
         """
+        waiting_at, self._waiting_at = self._waiting_at, math.inf
+        self._first_failure_at = min(self._first_failure_at, now)
         if isinstance(error, NotReady):
             self._unready += 1
             if self._unready < PLACING_TRIES:
                 return None
             error = error.reason
         match error:
+            case NodeAway():
+                self._waited_seconds += max(0.0, now - waiting_at)
+                self._waiting_at, self._no_room_since, self._unready, self.failures = now, math.inf, 0, 0
+                is_patient = self.has_begun or error.defers_repair or now < self._first_failure_at + BRIEF_SECONDS
+                if is_patient and max(error.seconds, self._waited_seconds) < self._wait_seconds:
+                    self.is_interrupted |= self.has_begun
+                    least, most = AWAY_POLL_SECONDS
+                    poll_seconds = min(max(error.seconds / 10, least), most if self.has_begun else KEEP_ALIVE_SECONDS)
+                    return Pause("repairing", RETRY_SECONDS, poll_seconds, error.names)
             case MemoryInUse():
                 self._unready = 0
                 return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            # The only node with the files may have been lost.
             case NoRoom() | UnknownModel() if self.is_interrupted or self.is_at_pool_end:
                 self._no_room_since = min(self._no_room_since, now)
-                if now < self._no_room_since + NO_ROOM_SECONDS:
+                if now < self._no_room_since + (RETURNED_SECONDS if self._waited_seconds else NO_ROOM_SECONDS):
                     return Pause("queued" if self.is_at_pool_end else "repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
             case QueueFull() if self.is_interrupted or self.is_at_pool_end:  # the client may have read a part
                 return Pause("queued", KEEP_ALIVE_SECONDS)
@@ -151,7 +180,7 @@ class Retries:
         if had_instance:  # there was memory for it: a later shortage gets the full time again
             self._no_room_since, self._unready = math.inf, 0
         if self.done > self._done_before:
-            self.failures, self._done_before = 0, self.done
+            self.failures, self._done_before, self._waited_seconds = 0, self.done, 0.0
         if not self.failures:
             self._failing_since = now
         self.failures += 1
@@ -160,8 +189,8 @@ class Retries:
 class Attempts(Retries):
     """The attempts at one generation, and the response so far."""
 
-    def __init__(self, request: GenerateRequest) -> None:
-        super().__init__()
+    def __init__(self, request: GenerateRequest, wait_seconds: float = 0.0) -> None:
+        super().__init__(wait_seconds)
         self.log = TokenLog()
         self._request = request
 
@@ -187,7 +216,7 @@ class Attempts(Retries):
 
     def filled_pool(self) -> None:
         """The session has ended at the end of its pool, before the response's own limit."""
-        self.is_at_pool_end = True
+        self.is_at_pool_end, self._waited_seconds = True, 0.0
         self._no_room_since, self._unready = math.inf, 0
 
     def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:

@@ -81,6 +81,17 @@ def test_a_person_sees_the_loading_and_that_an_answer_goes_on_after_a_loss(
         expect(answer.get_by_text("A node left during this response. It resumed after")).to_be_visible()
 
 
+def test_a_response_names_the_laptop_that_it_waits_for(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node(api_heartbeat_seconds=0.05)
+    node.backend.script = Script(answer="one two", pace=node.run(trio.Event), pause="repairing", waits_for="ben's\n<b>")
+    with open_page(node) as page:
+        _ask(page, "hello")
+        answer = page.get_by_role("article").last
+        expect(answer).to_contain_text("will resume by itself. Waiting for ben's <b>")
+        page.get_by_role("button", name="Stop").click()
+        expect(answer.get_by_text("Stopped.")).to_be_visible()
+
+
 def test_a_pause_for_memory_blames_no_node(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node(api_heartbeat_seconds=0.05)
     pace = node.run(trio.Event)

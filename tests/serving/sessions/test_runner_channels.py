@@ -88,7 +88,7 @@ class Mesh:
         self.node_id = NodeId("origin")
         self.mesh = self
         self.origin_certificate_der = b""
-        self.settings = SimpleNamespace(call_timeout_seconds=1.0)
+        self.settings = SimpleNamespace(call_timeout_seconds=1.0, node_wait_seconds=0.0)
         self.blame: Callable[[NodeId], None] = self.blamed.append
 
     def topology(self) -> Any:

@@ -1,0 +1,154 @@
+"""Remembers the nodes that are away and the instances that they served, and decides how long a repair waits for them. Pure.
+
+A lost node's card leaves the view, and so does an instance that ran only there. `serving.placement.waiting` needs both.
+
+Nobody knows when a node returns. Waiting for as long as the repair would take costs at most twice the best choice (the ski
+rental problem). Time that a repair spends beside intact seats does not count, because it is abandoned if the node returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, replace
+
+from meshinfer.base.errors import NoRoom
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.units import format_wait
+from meshinfer.planning.plan import Failover
+from meshinfer.serving.instances import Instance
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+
+REMEMBERED_SECONDS = 12 * 3600.0
+"""How long errors name a node that is away, unless responses wait longer than that."""
+MOST_REMEMBERED = 256
+GAPS_SECONDS = 3600.0
+"""A node that has stayed for this long no longer counts as one that comes and goes."""
+RECONNECT_SECONDS = 5.0
+"""The least time in which a silent node serves again. A faster repair starts at once."""
+RESTART_SECONDS = 30.0
+"""The same for a node whose agent has ended: it has to start, and to load its layers."""
+SACRIFICE_SECONDS = 30.0
+"""What a repair that evicts a model or shrinks the KV cache counts as, at least. It covers a change of the Wi-Fi network."""
+LONGEST_DELAY_SECONDS = 120.0
+"""Limit for the delay of a repair. A laptop that is away for longer was usually closed or carried off."""
+
+
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """A node that does not answer, or is leaving or has left."""
+
+    card: NodeCard
+    """Its last one."""
+    since: float
+    time_of_day: str
+    """`since` on this node's wall clock, for messages."""
+    has_ended: bool
+    """Its agent has left or closed its connections, so its layers are no longer in memory."""
+    earlier_gap_seconds: float = 0.0
+    """The longest absence from which it has returned lately."""
+
+    @property
+    def model_ids(self) -> set[ModelId]:
+        """The models of which it stores files."""
+        return {held.model_id for held in (*self.card.models, *self.card.parts, *self.card.rank_parts)}
+
+
+class NodeAway(NoRoom):
+    """The model needs nodes that are away. If `defers_repair`, it could run without them, but waiting promises to be faster."""
+
+    def __init__(self, model_id: str, absent: Sequence[Absence], now: float, *, defers_repair: bool = False) -> None:
+        latest = max(absent, key=lambda each: each.since)
+        *others, last = sorted(each.card.name for each in absent)[:8]
+        self.names = f"{', '.join(others)} and {last}" if others else last
+        self.seconds, self.defers_repair = now - latest.since, defers_repair
+        verb, them = ("have", "them") if others else ("has", "it")
+        since = f"{latest.time_of_day} ({format_wait(self.seconds)})"
+        remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
+        remedy += f"; `meshinfer plan {model_id}` shows what the other laptops lack"
+        super().__init__(f"{model_id} needs {self.names}, which {verb} been missing since {since}", do=remedy)
+
+
+def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:
+    """For how many seconds these nodes must be away before their instance is repaired as `failover` predicts."""
+    if failover.pause_seconds is None:
+        return 0.0
+    return_seconds = RESTART_SECONDS if any(each.has_ended for each in absent) else RECONNECT_SECONDS
+    if failover.evicts or failover.shrinks_cache:
+        delay = min(max(failover.pause_seconds, SACRIFICE_SECONDS) - return_seconds, LONGEST_DELAY_SECONDS)
+        return max(delay, 2 * min(each.earlier_gap_seconds for each in absent))
+    reversible = failover.terms.fetch_seconds + failover.terms.load_seconds if failover.keeps_seats else 0.0
+    return min(max(0.0, failover.pause_seconds - reversible - return_seconds), LONGEST_DELAY_SECONDS)
+
+
+class Absences:
+    """This node's memory of the others. `now` is in seconds on a monotonic clock."""
+
+    def __init__(self, wait_seconds: float) -> None:
+        self._wait_seconds = wait_seconds
+        self._remembered_seconds = max(REMEMBERED_SECONDS, wait_seconds)
+        self._cards: dict[NodeId, NodeCard] = {}
+        """Of the nodes in the view at the last update."""
+        self.absent: dict[NodeId, Absence] = {}
+        """In the order of their loss."""
+        self.arrived_at: dict[NodeId, float] = {}
+        """When each live node entered the view."""
+        self.returned_at = -float("inf")
+        """When a lost node last entered it again."""
+        self._gaps: dict[NodeId, float] = {}
+        """The longest recent absence of live nodes."""
+        self._served: dict[InstanceId, Instance] = {}
+        """Each instance as it was last ready. Before that, as it was last seen with all its nodes."""
+
+    def update(
+        self,
+        topology: Topology,
+        instances: Iterable[Instance],
+        silent: AbstractSet[NodeId],
+        hung_up: AbstractSet[NodeId],
+        now: float,
+        time_of_day: str,
+    ) -> None:
+        """Compare the view with the last one. `silent` nodes are still in it; `hung_up` ones have closed their connections."""
+        live = topology.by_id
+        for node in live.keys() - self._cards.keys():
+            self.arrived_at[node] = now
+            if gone := self.absent.pop(node, None):
+                gap = now - gone.since if now < gone.since + self._wait_seconds else 0.0  # a night is no gap
+                self._gaps[node], self.returned_at = max(gone.earlier_gap_seconds, gap), now
+        for node, card in (self._cards | live).items():
+            has_ended = card.takes_nothing or node in hung_up
+            if node in live and node not in silent and not card.takes_nothing:
+                self.absent.pop(node, None)
+            elif node in self.absent:
+                self.absent[node] = replace(self.absent[node], card=card, has_ended=has_ended)
+            else:
+                gap = self._gaps.get(node, 0.0) if now < self.arrived_at[node] + GAPS_SECONDS else 0.0
+                self.absent[node] = Absence(card, now, time_of_day, has_ended, gap)
+            if node not in live:
+                del self.arrived_at[node]
+                self._gaps.pop(node, None)
+        self._cards = live
+        recent = [(node, each) for node, each in self.absent.items() if now < each.since + self._remembered_seconds]
+        self.absent = dict(recent[-MOST_REMEMBERED:])
+        self._follow({each.instance_id: each for each in instances})
+
+    def _follow(self, instances: dict[InstanceId, Instance]) -> None:
+        self._served = {key: each for key, each in self._served.items() if key in instances or self.of(each)}
+        for key, instance in instances.items():
+            was_ready = key in self._served and self._served[key].state == "ready"
+            if instance.state == "ready" or not (was_ready or self.of(instance)):
+                self._served[key] = instance
+
+    def of(self, instance: Instance) -> list[Absence]:
+        """The instance's nodes that are away."""
+        return [self.absent[node] for node in instance.placement.node_ids if node in self.absent]
+
+    def interrupted(self, model_id: ModelId | None = None) -> list[Instance]:
+        """Instances that have lost a node and are not ready again, as they were before; by default those of all models."""
+        return [each for each in self._served.values() if model_id in {None, each.placement.model_id} and self.of(each)]
+
+    def forget(self, instance_id: InstanceId) -> None:
+        """The instance was deleted, so it waits for no node."""
+        self._served.pop(instance_id, None)

@@ -1,0 +1,209 @@
+"""Decides when a model waits for a node that is away, and dials that node until it is back.
+
+    the model without the node                          what happens
+    ──────────────────────────────────────────────────  ─────────────────────────────────────────────────────────
+    has a fast repair                                   it is repaired at once
+    has a slow one that leaves the other seats intact   the repair starts, and is abandoned if the node returns
+    has any other repair                                the repair is deferred (`absences.repair_delay`)
+    fits nowhere, or lacks files                        requests wait (`sessions.attempts`)
+
+Meanwhile the seats on both sides are cut and keep their runners (`seats.ledger`). So the next epoch loads nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from functools import partial, reduce
+from typing import TypeVar
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, UnknownModel
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.polling import wait_until
+from meshinfer.planning.failovers import failover_without
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Failover
+from meshinfer.planning.pool_sizes import longest_context
+from meshinfer.planning.repair import broken_hops
+from meshinfer.planning.stored_layers import missing_layers
+from meshinfer.serving.absences import Absence, Absences, NodeAway, repair_delay
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.losses import placed_model
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+
+BRIEF_SECONDS = 4.0
+"""How long a new request waits for a node. Its 503 must come before a stream's status is sent, after 8 s."""
+SETTLE_SECONDS = 3.0
+"""Time after a node's arrival until its links are announced, and until the nodes that were lost with it are back too."""
+POLL_SECONDS = 0.05
+DIAL_PAUSE_SECONDS = 0.25
+"""Between two dials of an awaited node. The usual back-off would leave up to 4 s between them."""
+MOST_AWAITED = 4
+"""So many of the latest lost nodes are dialled, or tried for their memory."""
+
+T = TypeVar("T")
+
+
+class NodeWaits:
+    """This node's waits for others; `run` follows the view."""
+
+    def __init__(self, this_node: ThisNode) -> None:
+        self._this_node = this_node
+        self._wait_seconds = this_node.settings.node_wait_seconds
+        self._absences = Absences(self._wait_seconds)
+
+    def absences(self) -> Absences:
+        """The absences now. A node that falls silent does not change the view, so this looks again."""
+        mesh = self._this_node.mesh
+        view = mesh.topology(), self._this_node.instances(), mesh.doubtful() - mesh.out_of_reach(), mesh.hung_up()
+        self._absences.update(*view, trio.current_time(), time.strftime("%H:%M:%S", time.localtime()))
+        self._absences.absent.pop(self._this_node.node_id, None)  # it may be leaving
+        return self._absences
+
+    async def run(self) -> None:
+        mesh, dialling = self._this_node.mesh, set[NodeId]()
+        watch = mesh.changes()
+
+        async def dial(node: NodeId) -> None:
+            while node in self._to_dial():
+                await mesh.seek(node)
+                await trio.sleep(DIAL_PAUSE_SECONDS)
+            dialling.remove(node)
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                self.absences()
+                for node in self._to_dial():
+                    if node not in dialling:
+                        dialling.add(node)
+                        nursery.start_soon(dial, node)
+                await watch.changed()
+
+    def _to_dial(self) -> list[NodeId]:
+        """Any lost node may be an origin that waits for a seat here, and that cannot dial through this node's firewall."""
+        absences = self._absences
+        if not (self._this_node.own_card().seats or absences.interrupted()):
+            return []
+        lost = (each.card.node_id for each in self._expected(absences.absent.values()) if not each.card.takes_nothing)
+        return [node for node in lost if node not in absences.arrived_at][-MOST_AWAITED:]
+
+    def _expected(self, absent: Iterable[Absence]) -> list[Absence]:
+        return [each for each in absent if trio.current_time() < each.since + self._wait_seconds]
+
+    def expected_cards(self, model_id: ModelId) -> list[NodeCard]:
+        """The last cards of the nodes on whose return the model counts, with all their memory free."""
+        absences = self.absences()
+        served = [each for instance in absences.interrupted(model_id) for each in absences.of(instance)]
+        expected = self._expected(absences.absent.values())
+        return [_emptied(each.card) for each in expected if each in served or not each.card.takes_nothing]
+
+    def awaited(self) -> dict[NodeId, list[ModelId]]:
+        """By node, the models that wait for it: they neither run nor load without it."""
+        absences, found = self.absences(), dict[NodeId, list[ModelId]]()
+        for instance in absences.interrupted():
+            model_id = instance.placement.model_id
+            if not any(map(self._this_node.is_usable, self._this_node.instances_of(model_id))):
+                for each in self._expected(absences.of(instance)):
+                    found.setdefault(each.card.node_id, []).append(model_id)
+        return found
+
+    async def check_repair_is_due(self, model_id: ModelId, tokens: int = 1) -> None:
+        """Raises NodeAway while waiting for the model's nodes promises to be faster than a repair for `tokens`."""
+        absences, settings = self.absences(), self._this_node.settings
+        for instance in absences.interrupted(model_id):
+            if not (absent := absences.of(instance)):
+                continue
+            seconds = trio.current_time() - min(each.since for each in absent)
+            # The repair needs the other half of the time for which responses wait.
+            if seconds >= self._wait_seconds / 2 or (card := await self._card(model_id)) is None:
+                continue
+            topology = self._this_node.mesh.topology()
+            before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
+            if card.digest != instance.placement.model_digest or {*instance.placement.node_ids} - {*before.by_id}:
+                continue
+            placed = placed_model(self._this_node, card, instance.placement, instance.instance_id)
+            lost = [each.card.node_id for each in absent]
+            predict = partial(failover_without, placed, before, lost, settings.prefill_chunk_tokens)
+            failover: Failover = await self._this_node.in_thread(predict)
+            has_room = not failover.shrinks_cache or await self._could_hold(card, tokens, ())
+            if failover.pause_seconds is not None and has_room:
+                if seconds < repair_delay(failover, absent):
+                    raise NodeAway(model_id, absent, trio.current_time(), defers_repair=True)
+            elif not self._this_node.is_reached(instance.placement):
+                # A planner would try the silent node. That lease would arrive at its return, and block it until it lapses.
+                raise NodeAway(model_id, absent, trio.current_time())
+
+    async def settle(self, broken: Instance) -> None:
+        """Wait while the view of a return is incomplete. A repair would replace seats that are about to be usable."""
+
+        def is_settled() -> bool:
+            absences, since = self.absences(), trio.current_time() - SETTLE_SECONDS
+            topology = self._this_node.mesh.topology()
+            unlinked = {node for hop in broken_hops(broken.placement, topology) - topology.blocked for node in hop}
+            may_follow = any(since < absences.returned_at > each.since for each in absences.of(broken))
+            return not may_follow and all(absences.arrived_at[node] <= since for node in unlinked)
+
+        with trio.move_on_after(SETTLE_SECONDS):
+            await wait_until(is_settled, POLL_SECONDS)
+
+    @asynccontextmanager
+    async def explaining(
+        self, model_id: ModelId, tokens: int = 1, unless: tuple[type[MeshinferError], ...] = ()
+    ) -> AsyncGenerator[None]:
+        """Turns a lack of memory for `tokens` or of files into NodeAway, if nodes that are away have what is missing."""
+        try:
+            yield
+        except (NoRoom, UnknownModel, PeerLost) as error:
+            if isinstance(error, (NodeAway, *unless)) or not (absent := await self._needed(model_id, tokens)):
+                raise
+            raise NodeAway(model_id, absent, trio.current_time()) from error
+
+    async def briefly(self, model_id: ModelId, read: Callable[[ModelId], Awaitable[T]]) -> T:
+        """Read a model's card or files for a new request. It waits `BRIEF_SECONDS` for the only nodes that have them."""
+        give_up_at = trio.current_time() + BRIEF_SECONDS
+        while True:
+            try:
+                async with self.explaining(model_id, unless=(NoRoom,)):
+                    return await read(model_id)
+            except NodeAway as error:
+                if trio.current_time() >= give_up_at or error.seconds >= self._wait_seconds:
+                    raise
+            await trio.sleep(DIAL_PAUSE_SECONDS)
+
+    async def _needed(self, model_id: ModelId, tokens: int) -> list[Absence]:
+        """The absent nodes that served the model; otherwise the lost ones whose files or memory would let it run."""
+        absences = self.absences()
+        if interrupted := absences.interrupted(model_id):
+            return max(map(absences.of, interrupted), key=lambda absent: max(each.since for each in absent))
+        if not (lost := [each for each in absences.absent.values() if not each.card.takes_nothing]):
+            return []
+        card = await self._card(model_id)
+        if card is None or missing_layers(self._present(), card):
+            return [each for each in lost if model_id in each.model_ids]
+        for count in range(min(len(lost), MOST_AWAITED) + 1):
+            if await self._could_hold(card, tokens, latest := lost[len(lost) - count :]):
+                return latest
+        return []
+
+    async def _could_hold(self, card: ModelCard, tokens: int, returned: Iterable[Absence]) -> bool:
+        """Whether all memory of the present nodes and of the `returned` ones holds the model with `tokens`."""
+        nodes = [_emptied(each) for each in (*self._present(), *(each.card for each in returned))]
+        longest = partial(longest_context, card, nodes, self._this_node.settings.prefill_chunk_tokens, "q8")
+        return await self._this_node.in_thread(longest) >= max(1, tokens)
+
+    def _present(self) -> list[NodeCard]:
+        return [each for each in self._this_node.mesh.topology().nodes if each.node_id not in self._absences.absent]
+
+    async def _card(self, model_id: ModelId) -> ModelCard | None:
+        with suppress(MeshinferError):
+            return (await self._this_node.model_cards.get(model_id)).card
+        return None
+
+
+def _emptied(card: NodeCard) -> NodeCard:
+    return reduce(NodeCard.with_freed, {seat.instance_id for seat in card.seats}, card)
