@@ -114,7 +114,9 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
 def _models(sections: Mapping[str, Any]) -> list[Finding]:
     if not sections["models"]:
         return [Finding("models", "no node has a model", "get one with `meshinfer models pull llama-3.2-1b`", "notice")]
-    return [
+    awaited = {model: one["name"] for one in sections["members"].values() for model in one.get("awaited_by", ())}
+    waiting = [Finding("models", f"{model} is waiting for {name}", state="bad") for model, name in awaited.items()]
+    return waiting + [
         Finding(
             "models",
             f"{one['model_id']} is interrupted{': ' if one['error'] else ''}{one['error']}",
@@ -122,5 +124,5 @@ def _models(sections: Mapping[str, Any]) -> list[Finding]:
             "bad",
         )
         for one in sections["instances"].values()
-        if one["state"] == "broken"
+        if one["state"] == "broken" and one["model_id"] not in awaited
     ]
