@@ -388,9 +388,7 @@ def firewall_scenarios() -> tuple[Scenario, ...]:
     single = [each for each in scenarios() if len(each.faults) == 1 and each.faults[0].deed != "split"]
     # Two nodes stay open, so that a relay is left if one is lost for good.
     chosen = [replace(each, firewalls=each.nodes - 2) for each in single]
-    brief = [Fault("kill runner", "holder"), Fault("kill", "middle", seconds=1.0), Fault("stop", "last", seconds=2.0)]
-    tight = [Scenario(f"no spare memory: {fault.deed} {fault.part}", (fault,), nodes=3) for fault in brief]
-    chosen += [replace(each, firewalls=count) for count in (1, 2) for each in tight]
+    chosen += [replace(each, firewalls=count) for count in (1, 2) for each in gap_scenarios()]
     return tuple(replace(each, name=f"{each.firewalls} behind firewalls: {each.name}") for each in chosen)
 
 

@@ -174,8 +174,11 @@ class Cluster:
         """Start an agent that knows the address of a live one, as from discovery. To restart a killed agent, use its name."""
         assert self._nursery is not None
         home.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240 - a simulation may block
-        transport = self.network.add(name)
-        others = [node for node in self.live() if self.network.accepts(node.node_id)] or self.nodes
+        dialable = [node for node in self.live() if self.network.accepts(node.node_id)]
+        # Nodes behind firewalls must find it themselves. There is no discovery here, so it keeps its address.
+        earlier = [node for node in self.nodes if node.name == name] if self.live() and not dialable else []
+        transport = self.network.add(name, earlier[-1].transport.addresses() if earlier else ())
+        others = dialable or self.nodes
         seeds = others[0].transport.addresses() if others else ()
         self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
         card = replace(
