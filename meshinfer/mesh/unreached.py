@@ -19,7 +19,7 @@ MAX_NODES = 64
 
 
 @dataclass(frozen=True, slots=True)
-class UnreachedNode:
+class Sighting:
     name: str
     platform: str
     since: float
@@ -31,7 +31,7 @@ class UnreachedNodes:
     """`now` is in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
-        self._nodes: dict[NodeId, UnreachedNode] = {}
+        self._nodes: dict[NodeId, Sighting] = {}
         self._records: dict[NodeId, str] = {}
 
     def announced(self, node: NodeId, name: str, platform: str, record: str, now: float) -> None:
@@ -45,12 +45,12 @@ class UnreachedNodes:
     def runs(self, node: NodeId, name: str, platform: str, now: float, seconds: float) -> None:
         """A sign of life that holds for `seconds`."""
         if (known := self._nodes.get(node)) or len(self._nodes) < MAX_NODES:
-            self._nodes[node] = UnreachedNode(name, platform, known.since if known else now, now + seconds)
+            self._nodes[node] = Sighting(name, platform, known.since if known else now, now + seconds)
 
     def forget(self, reached: Collection[NodeId]) -> None:
         self._nodes = {node: each for node, each in self._nodes.items() if node not in reached}
 
-    def oldest(self, now: float) -> UnreachedNode | None:
+    def oldest(self, now: float) -> Sighting | None:
         """The node that has been unreached longest, if for `PATIENCE_SECONDS`."""
         self._nodes = {node: each for node, each in self._nodes.items() if now < each.until}
         return next((each for each in self._nodes.values() if now >= each.since + PATIENCE_SECONDS), None)

@@ -22,8 +22,8 @@ import trio
 from meshinfer.base.units import MIB
 from meshinfer.transport.probe_channel import MESSAGE_BYTES
 from meshinfer.transport.tls import SecureSocket, receive_exactly
-from meshinfer_testing.routers import routed_nodes
 from scripts.bench.tables import header, row, spread
+from tests.transport.routers import routed_nodes
 
 MESSAGES, BULK_BYTES = 1000, 16 * MIB
 

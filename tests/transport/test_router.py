@@ -19,8 +19,8 @@ from meshinfer.transport.shared_port import greet
 from meshinfer.transport.tls import receive_exactly
 from meshinfer.wire.codec import encode
 from meshinfer.wire.routes import RELAY, RelayTo
-from meshinfer_testing.routers import HOST, PATIENCE_SECONDS, RoutedNode, routed_nodes
 from tests.transport.real_transports import echo, until
+from tests.transport.routers import HOST, PATIENCE_SECONDS, RoutedNode, routed_nodes
 
 
 @pytest.fixture
