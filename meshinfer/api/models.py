@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
-from meshinfer.api.backend import Backend, ModelEntry
+from meshinfer.api.backend import Backend, ModelEntry, nameable_models
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
@@ -88,6 +88,7 @@ class ModelsApi(Endpoints):
         del request
         held = self._backend.models()
         facts = await self._facts(held)
+        away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
         transfers = [
             {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
             for card in self._backend.topology().nodes
@@ -97,6 +98,7 @@ class ModelsApi(Endpoints):
             lambda: {
                 "models": [_listed(entry, facts[entry.model_id]) for entry in held],
                 "transfers": transfers,
+                **({"away": away} if away else {}),
                 "known": [asdict(model) for model in KNOWN],
                 # OpenAI's list is for clients with a base URL that lacks the `/v1`.
                 **self._page(held, facts),

@@ -65,6 +65,11 @@ def mesh_model_ids(url: str, api_key: str) -> list[str]:
     return [model["model_id"] for model in _models(url, api_key)]
 
 
+def models_away(url: str, api_key: str) -> list[str]:
+    """The ids of the models whose only laptops were lost in the last minutes."""
+    return _models(url, api_key, "away")
+
+
 def usable_context(url: str, api_key: str, model: str) -> int | None:
     """The maximum context of this model on this mesh, in tokens; None if the agent does not report it."""
     return next((each.get("context_length") for each in _models(url, api_key) if each["model_id"] == model), None)
@@ -80,9 +85,9 @@ def embedders(url: str, api_key: str) -> set[str]:
     return {model for model, can in model_capabilities(url, api_key).items() if can and "completion" not in can}
 
 
-def _models(url: str, api_key: str) -> list[Any]:
+def _models(url: str, api_key: str, field: str = "models") -> list[Any]:
     try:
-        return get(url, api_key, "/models")["models"]
+        return get(url, api_key, "/models").get(field, [])
     except NoAgent:
         raise
     except MeshinferError:  # the next request reports the error

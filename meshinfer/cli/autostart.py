@@ -10,7 +10,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.agent_lookup import mesh_model_ids
+from meshinfer.cli.agent_lookup import mesh_model_ids, models_away
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.forms import advise_if_slow, with_form
 from meshinfer.cli.load import Loader
@@ -89,6 +89,8 @@ def provide_model(
     place = home_or_default(home)
     is_own = (api_of(place) or "") == url.replace("//localhost:", "//127.0.0.1:")
     held = mesh_model_ids(url, api_key)
+    if name not in held:  # a gap must not start a download
+        held += models_away(url, api_key)
     found = (
         {each.name: each.model_id for each in found_models() if not each.problem or each.name == name} if is_own else {}
     )

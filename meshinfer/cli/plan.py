@@ -32,6 +32,7 @@ from meshinfer.cli.options import (
     StrategyOption,
     VerboseOption,
 )
+from meshinfer.cli.progress import waiting_text
 from meshinfer.cli.status import lost_with, name_of, remark_lines
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
@@ -116,7 +117,11 @@ def plan(
     held = mesh_model_ids(url, api_key)
     typed, model = model, model_to_get(model, held)
     topology = get(url, api_key, "/topology")["nodes"]
-    running = get(url, api_key, "/instance")["instances"]
+    loaded = get(url, api_key, "/instance")
+    running = loaded["instances"]
+    if waiting := waiting_text(model, loaded.get("waiting_for", ())):
+        err.print(Text(f"{model} is {waiting}. This plan uses only the other laptops.", style="yellow"), soft_wrap=True)
+        running = [each for each in running if each["model_id"] != model]
     params = given(
         replace=any(each["model_id"] == model for each in running) or None,  # as `meshinfer load` would
         context=context,

@@ -58,7 +58,15 @@ class Absence:
 class NodeAway(NoRoom):
     """The model needs nodes that are away. If `defers_repair`, it could run without them, but waiting promises to be faster."""
 
-    def __init__(self, model_id: str, absent: Sequence[Absence], now: float, *, defers_repair: bool = False) -> None:
+    def __init__(
+        self,
+        model_id: str,
+        absent: Sequence[Absence],
+        now: float,
+        *,
+        defers_repair: bool = False,
+        lacks_files: bool = False,
+    ) -> None:
         latest = max(absent, key=lambda each: each.since)
         *others, last = sorted(each.card.name for each in absent)[:8]
         self.names = f"{', '.join(others)} and {last}" if others else last
@@ -66,7 +74,7 @@ class NodeAway(NoRoom):
         verb, them = ("have", "them") if others else ("has", "it")
         since = f"{latest.time_of_day} ({format_wait(self.seconds)})"
         remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
-        remedy += f"; `meshinfer plan {model_id}` shows what the other laptops lack"
+        remedy += f"; `meshinfer pull {model_id}` gets another copy" if lacks_files else ""
         super().__init__(f"{model_id} needs {self.names}, which {verb} been missing since {since}", do=remedy)
 
 

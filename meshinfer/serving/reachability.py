@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 0.1
 """Interval between checks whether the called node still responds."""
 
-ALLOW_RUNNERS = "Allow inbound TCP on meshinfer's port there; `meshinfer up --port` sets it"
+ALLOW_RUNNERS = "Allow inbound TCP on meshinfer's port there; `meshinfer up --port N` sets it"
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ def naming_missing_paths(this_node: ThisNode) -> Generator[None]:
         found += [
             no_path(one.name, other.name, one.platform, other.platform)
             if one.routes and other.routes
-            else f"{one.name} cannot dial {other.name}. Update meshinfer on both, so that {other.name} dials back"
+            else f"node {one.name} cannot dial {other.name}. Update meshinfer on both, so that {other.name} dials back"
             for one, other in pairs
         ]
         if found and found[0] not in error.do:  # requests may share an error

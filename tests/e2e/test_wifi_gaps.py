@@ -74,14 +74,15 @@ def test_a_response_outlasts_a_minute_without_wifi(room: Room) -> None:
         room.machines.switch_off("n1")
         before = _runners(room)
         _await_absence(room, 5)
-        refused = HTTP.post(f"{url}/v1/chat/completions", json=STORY)
+        with ThreadPoolExecutor(6) as threads:
+            refused = list(threads.map(lambda _: HTTP.post(f"{url}/v1/chat/completions", json=STORY), range(6)))
         status = subprocess.check_output([sys.executable, "-m", "meshinfer", "status", "--api", url], text=True)
         _await_absence(room, 60)
         room.machines.switch_on("n1")
     assert comments.count("waiting for n1") > 3
     assert f"{MODEL} is waiting for n1" in status
-    assert (refused.status_code, refused.headers["retry-after"]) == (503, "5")
-    assert "needs n1, which has been missing since" in refused.text
+    assert {(each.status_code, each.headers.get("retry-after")) for each in refused} == {(503, "5")}
+    assert "needs n1, which has been missing since" in refused[0].text
     after = _runners(room)
     assert after.keys() == before.keys()
     assert sum(after[pid]["recomputed_tokens"] - before[pid]["recomputed_tokens"] for pid in after) <= 256
@@ -106,3 +107,16 @@ def test_a_response_outlasts_a_crash_behind_a_firewall(room: Room) -> None:
         _await_absence(room, 15)
         room.start("n1")
     assert len(_runners(room).keys() & before.keys()) == 1
+
+
+@pytest.mark.slow
+def test_run_downloads_nothing_while_the_laptop_with_the_files_is_away(model_store: Path) -> None:
+    with agent_group(WifiLaptops, model_store, 1) as group:
+        (group.machines.move_in("n1") / "models").mkdir()
+        asked = group.start("n1")
+        wait_for("n1 knows the model", 60, lambda: bool(get(asked, "/models")["models"]))
+        group.machines.switch_off("n0")
+        wait_for("it is away", 60, lambda: get(asked, "/models").get("away") == [MODEL])
+        command = [sys.executable, "-m", "meshinfer", "run", "--api", asked.url, MODEL, "Hello"]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        assert "needs n0, which has been missing since" in " ".join(done.stderr.split())

@@ -57,7 +57,7 @@ def test_people_are_told_of_models_and_nodes_only(caplog: pytest.LogCaptureFixtu
     caplog.set_level(logging.INFO, "meshinfer")
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 3)
     told = "\n".join(record.getMessage() for record in caplog.records if is_for_people(record))
-    assert "could not be repaired" in told
+    assert "could not be repaired" not in told, "a gap that ends leaves no warning"
     assert "could not hand over" in told
     assert not re.search(r"\b(seats?|epochs?|instances?|incarnations?|pid|process)\b|[0-9a-f]{12}", told), told
 

@@ -154,14 +154,18 @@ async def test_the_wait_has_a_limit_after_which_the_memory_is_freed(autojump_clo
         await cluster.until(lambda: not runners(cluster))
 
 
-@pytest.mark.parametrize("is_loaded", [True, False])
-async def test_a_new_request_is_refused_with_the_name_of_the_node(autojump_clock: MockClock, is_loaded: bool) -> None:
+@pytest.mark.parametrize("case", ["loaded", "unloaded", "restarted"])
+async def test_a_new_request_is_refused_with_the_name_of_the_node(autojump_clock: MockClock, case: str) -> None:
     async with room() as cluster:
         own, other = cluster.nodes
-        if not is_loaded:
+        if case == "unloaded":
             await own.serving.planner_client.delete(own.instances()[0].instance_id)
         disconnect(cluster, other)
         await trio.sleep(30)
+        if case == "restarted":
+            cluster.kill(own)
+            own = await cluster.restart(own)
+            await trio.sleep(1)
         with pytest.raises(NodeAway, match=r"needs node1, which has been missing since \d\d:\d\d:\d\d") as refused:
             await cluster.ask(own, cluster.request(PROMPT, TOKENS, deadline_seconds=7))
         assert (status_of(refused.value), "retry-after" in headers_of(refused.value)) == (503, True)

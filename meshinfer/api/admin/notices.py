@@ -83,6 +83,8 @@ class News:
             last = known.get(key)
             is_new = last is None or (now.state, now.nodes) != (last.state, last.nodes)
             away = [names[node] for node in now.nodes if node not in topology.by_id and node in names]
+            if now.state == "broken" and not away and found[key].error.endswith(" is gone"):
+                continue  # that node is back, and the repair follows at once
             if is_new and now.state == "broken" and away:
                 yield f"{now.model} is waiting for {_listed(away)}, or for other nodes to take over."
             elif is_new:
@@ -97,7 +99,7 @@ class News:
                     continue
                 gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
                 yield (
-                    f"{last.model} stopped, because {_listed(gone)} is gone. The next request loads it again."
+                    f"{last.model} stopped, because {_listed(gone)} is gone. Running or new requests load it again."
                     if gone
                     else f"{last.model} is unloaded."
                 )

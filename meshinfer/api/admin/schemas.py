@@ -185,6 +185,7 @@ class CatalogueAnswer(ModelsAnswer):
     models: list[_ModelEntry]
     transfers: list[TransferAnswer]
     known: list[KnownModel]
+    away: NotRequired[list[str]]
 
 
 class PullAnswer(TypedDict):

@@ -109,8 +109,7 @@ class Repairs:
                     await waits.check_repair_is_due(model_id)
                     await self._planner.repair(instance)
         except NodeAway as error:
-            is_news = not error.defers_repair and error.seconds < REPAIR_SECONDS
-            log.log(logging.WARNING if is_news else logging.DEBUG, "%s could not be repaired: %s", model_id, error)
+            log.debug("no repair yet: %s", error)  # a warning would stay in `doctor` after the gap
         except MeshinferError as error:
             log.warning("%s could not be repaired: %s", model_id, error)
         finally:

@@ -12,31 +12,41 @@ Meanwhile the seats on both sides are cut and keep their runners (`seats.ledger`
 
 from __future__ import annotations
 
+import logging
+import math
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial, reduce
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
+import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, UnknownModel
-from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.failovers import failover_without
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Failover
-from meshinfer.planning.pool_sizes import longest_context
+from meshinfer.planning.pool_sizes import CONTEXT_STEP, longest_context
 from meshinfer.planning.repair import broken_hops
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.serving.absences import Absence, Absences, NodeAway, repair_delay
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 
-BRIEF_SECONDS = 4.0
+log = logging.getLogger(__name__)
+
+FILE_NAME = "absent-nodes"
+"""In the home, so that a restarted agent can still name them."""
+BRIEF_SECONDS = 3.0
 """How long a new request waits for a node. Its 503 must come before a stream's status is sent, after 8 s."""
 SETTLE_SECONDS = 3.0
 """Time after a node's arrival until its links are announced, and until the nodes that were lost with it are back too."""
@@ -49,6 +59,14 @@ MOST_AWAITED = 4
 T = TypeVar("T")
 
 
+class _Outlook(NamedTuple):
+    key: object
+    """What it was predicted from."""
+    failover: Failover
+    most_tokens: float
+    """The longest conversation that the repaired model could hold. Negative: there is no repair."""
+
+
 class NodeWaits:
     """This node's waits for others; `run` follows the view."""
 
@@ -56,6 +74,10 @@ class NodeWaits:
         self._this_node = this_node
         self._wait_seconds = this_node.settings.node_wait_seconds
         self._absences = Absences(self._wait_seconds)
+        self._outlooks: dict[InstanceId, _Outlook] = {}
+        self._predicting = Locks[InstanceId]()
+        self._path = this_node.settings.home / FILE_NAME
+        self._stored: set[NodeId] = set()
 
     def absences(self) -> Absences:
         """The absences now. A node that falls silent does not change the view, so this looks again."""
@@ -68,6 +90,7 @@ class NodeWaits:
     async def run(self) -> None:
         mesh, dialling = self._this_node.mesh, set[NodeId]()
         watch = mesh.changes()
+        self._restore()
 
         async def dial(node: NodeId) -> None:
             while node in self._to_dial():
@@ -82,7 +105,26 @@ class NodeWaits:
                     if node not in dialling:
                         dialling.add(node)
                         nursery.start_soon(dial, node)
+                await self._store()
                 await watch.changed()
+
+    def _restore(self) -> None:
+        """Read the file, whose times are those of the wall clock."""
+        with suppress(OSError, msgspec.MsgspecError):  # without it, errors only name no node
+            for each in msgspec.msgpack.decode(self._path.read_bytes(), type=list[Absence]):
+                since = trio.current_time() - max(0.0, time.time() - each.since)
+                self._absences.absent.setdefault(each.card.node_id, replace(each, since=since))
+                self._stored.add(each.card.node_id)
+
+    async def _store(self) -> None:
+        lost = {node: each for node, each in self._absences.absent.items() if node not in self._absences.arrived_at}
+        if lost.keys() != self._stored:
+            self._stored, offset = set(lost), time.time() - trio.current_time()
+            content = msgspec.msgpack.encode([replace(each, since=each.since + offset) for each in lost.values()])
+            try:
+                await self._this_node.in_thread(partial(write_atomically, self._path, content))
+            except OSError as error:
+                log.info("%s cannot be written: %s", self._path, error)
 
     def _to_dial(self) -> list[NodeId]:
         """Any lost node may be an origin that waits for a seat here, and that cannot dial through this node's firewall."""
@@ -113,30 +155,41 @@ class NodeWaits:
         return found
 
     async def check_repair_is_due(self, model_id: ModelId, tokens: int = 1) -> None:
-        """Raises NodeAway while waiting for the model's nodes promises to be faster than a repair for `tokens`."""
-        absences, settings = self.absences(), self._this_node.settings
-        for instance in absences.interrupted(model_id):
-            if not (absent := absences.of(instance)):
-                continue
+        """Raises NodeAway while a repair with room for `tokens` is predicted to be impossible, or slower than waiting."""
+        absences = self.absences()
+        for instance, absent in [(each, absences.of(each)) for each in absences.interrupted(model_id)]:
             seconds = trio.current_time() - min(each.since for each in absent)
-            # The repair needs the other half of the time for which responses wait.
-            if seconds >= self._wait_seconds / 2 or (card := await self._card(model_id)) is None:
+            if seconds >= self._wait_seconds or (outlook := await self._outlook(instance, absent)) is None:
                 continue
-            topology = self._this_node.mesh.topology()
-            before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
-            if card.digest != instance.placement.model_digest or {*instance.placement.node_ids} - {*before.by_id}:
-                continue
-            placed = placed_model(self._this_node, card, instance.placement, instance.instance_id)
-            lost = [each.card.node_id for each in absent]
-            predict = partial(failover_without, placed, before, lost, settings.prefill_chunk_tokens)
-            failover: Failover = await self._this_node.in_thread(predict)
-            has_room = not failover.shrinks_cache or await self._could_hold(card, tokens, ())
-            if failover.pause_seconds is not None and has_room:
-                if seconds < repair_delay(failover, absent):
+            if tokens <= outlook.most_tokens:
+                # The repair needs the other half of the time for which responses wait.
+                if seconds < min(repair_delay(outlook.failover, absent), self._wait_seconds / 2):
                     raise NodeAway(model_id, absent, trio.current_time(), defers_repair=True)
-            elif not self._this_node.is_reached(instance.placement):
-                # A planner would try the silent node. That lease would arrive at its return, and block it until it lapses.
+            # The pools of pinned models may shrink, which only a planner finds out. But it would also try a silent node,
+            # and that lease would arrive at its return and block it for seconds.
+            elif self._this_node.pinned() <= {model_id} or not self._this_node.is_reached(instance.placement):
                 raise NodeAway(model_id, absent, trio.current_time())
+
+    async def _outlook(self, instance: Instance, absent: Sequence[Absence]) -> _Outlook | None:
+        """What a repair would cost; None if that is unknown. All waiting requests share it until the mesh changes."""
+        node, placement, lost = self._this_node, instance.placement, [each.card.node_id for each in absent]
+        async with self._predicting.hold(instance.instance_id):
+            topology = node.mesh.topology()
+            key = instance.epoch, lost, len(topology.links), [each.substance for each in self._present()]
+            if (known := self._outlooks.get(instance.instance_id)) and known.key == key:
+                return known
+            card = await self._card(placement.model_id)
+            before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
+            if card is None or card.digest != placement.model_digest or placement.node_ids - before.by_id.keys():
+                return None
+            placed = placed_model(node, card, placement, instance.instance_id)
+            predict = partial(failover_without, placed, before, lost, node.settings.prefill_chunk_tokens)
+            failover: Failover = await node.in_thread(predict)
+            most_tokens = -1 if failover.pause_seconds is None else math.inf
+            if failover.shrinks_cache:
+                most_tokens = max(CONTEXT_STEP, await self._longest_context(card, ()))
+            outlook = self._outlooks[instance.instance_id] = _Outlook(key, failover, most_tokens)
+            return outlook
 
     async def settle(self, broken: Instance) -> None:
         """Wait while the view of a return is incomplete. A repair would replace seats that are about to be usable."""
@@ -161,7 +214,9 @@ class NodeWaits:
         except (NoRoom, UnknownModel, PeerLost) as error:
             if isinstance(error, (NodeAway, *unless)) or not (absent := await self._needed(model_id, tokens)):
                 raise
-            raise NodeAway(model_id, absent, trio.current_time()) from error
+            raise NodeAway(
+                model_id, absent, trio.current_time(), lacks_files=isinstance(error, UnknownModel)
+            ) from error
 
     async def briefly(self, model_id: ModelId, read: Callable[[ModelId], Awaitable[T]]) -> T:
         """Read a model's card or files for a new request. It waits `BRIEF_SECONDS` for the only nodes that have them."""
@@ -186,15 +241,15 @@ class NodeWaits:
         if card is None or missing_layers(self._present(), card):
             return [each for each in lost if model_id in each.model_ids]
         for count in range(min(len(lost), MOST_AWAITED) + 1):
-            if await self._could_hold(card, tokens, latest := lost[len(lost) - count :]):
+            if await self._longest_context(card, latest := lost[len(lost) - count :]) >= max(1, tokens):
                 return latest
         return []
 
-    async def _could_hold(self, card: ModelCard, tokens: int, returned: Iterable[Absence]) -> bool:
-        """Whether all memory of the present nodes and of the `returned` ones holds the model with `tokens`."""
+    async def _longest_context(self, card: ModelCard, returned: Iterable[Absence]) -> int:
+        """In all memory of the present nodes and of the `returned` ones."""
         nodes = [_emptied(each) for each in (*self._present(), *(each.card for each in returned))]
         longest = partial(longest_context, card, nodes, self._this_node.settings.prefill_chunk_tokens, "q8")
-        return await self._this_node.in_thread(longest) >= max(1, tokens)
+        return await self._this_node.in_thread(longest)
 
     def _present(self) -> list[NodeCard]:
         return [each for each in self._this_node.mesh.topology().nodes if each.node_id not in self._absences.absent]

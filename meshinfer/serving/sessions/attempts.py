@@ -4,7 +4,7 @@ Nothing else retries for a request: planners and runners reply once, and the cla
 
     reason of the failure                 a new request               an interrupted response
     ────────────────────────────────────  ──────────────────────────  ─────────────────────────────────
-    a node that it needs is away          waits for 4 s               waits for `node_wait_seconds`
+    a node that it needs is away          waits for 3 s               waits for `node_wait_seconds`
     the repair is deferred for that node  waits for either            waits for either
     no memory, or no node with the files  fails                       waits for 8 s
     a busy model has the memory           waits for it                waits for it

@@ -86,7 +86,7 @@ def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):
     assert tell(card("anna"), now=3) == []
     lost, stopped = tell(card("anna"), now=3 + LOST_SECONDS)
     assert lost.startswith("ben no longer responds")
-    assert stopped == "tiny stopped, because ben is gone. The next request loads it again."
+    assert stopped == "tiny stopped, because ben is gone. Running or new requests load it again."
 
 
 def test_nodes_with_the_same_name_are_told_apart(tell):
