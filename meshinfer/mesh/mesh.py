@@ -261,7 +261,7 @@ class Mesh:
         self._driver.tell(Blamed(node))
 
     def invite(self, addresses: Iterable[str]) -> None:
-        """Dial the addresses of an invitation, in place of those of the previous one."""
+        """Dial the addresses of an invitation, and forget the previous invitation."""
         self._dial_plan.invite(addresses)
         self._connector.reconsider()
 

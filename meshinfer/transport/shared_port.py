@@ -10,7 +10,7 @@ So the agent still handles no activation, and the two ends do the same handshake
 libp2p begin with another byte.
 
 A connection of `transport.router` begins with a *greeting*: the first half of a token, which the acceptor answers with the second.
-After the node's own token, the connection goes on like a new one. After a one-time token, it belongs to whoever expects it.
+After the node's own token, the connection goes on like a new one. After a one-time token, it goes to the process that expects it.
 """
 
 from __future__ import annotations

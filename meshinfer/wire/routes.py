@@ -61,7 +61,7 @@ class RouteRequest:
     host: Host
     pid: Annotated[int, at_least(0)]
     timed_out: bool
-    """The process has waited in vain at the other process's own port."""
+    """The process's dial of the other process's own port has timed out."""
 
 
 @dataclass(frozen=True, slots=True)

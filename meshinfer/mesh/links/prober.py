@@ -203,7 +203,7 @@ class LinkProber:
         self._coordinate.update(topology, rtts, now)
 
     def _state(self, peer: NodeId, now: float) -> LinkState:
-        """The state of the link to `peer`. It starts anew when its relay changes, because the measurements no longer hold."""
+        """The state of the link to `peer`. It is reset when its relay changes, because the measurements no longer hold."""
         relay = self._routes.relay_of(peer) if self._routes else None
         state = self._states.get(peer)
         if state is None or state.relay != relay:
