@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, PeerLost, Refused
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, Refused
 from meshinfer.cli.agent_client import get, given, instances_of, post
 from meshinfer.cli.agent_lookup import agent_url, mesh_model
 from meshinfer.cli.options import (
@@ -29,7 +29,7 @@ from meshinfer.cli.options import (
     StrategyOption,
     VerboseOption,
 )
-from meshinfer.cli.progress import loading_text
+from meshinfer.cli.progress import loading_text, waiting_text
 from meshinfer.cli.terminal import Steps, err, print_json, printable
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -164,10 +164,27 @@ class Loader:
     def ready(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> Instance:
         """A suitable instance, loaded. If another one is running and idle, it is replaced.
 
+        If a node is lost meanwhile, the model is placed again, for as long as responses would wait for that node.
+
         Raises:
             Refused: another one is serving requests.
             MeshinferError: the mesh cannot place the model, and what runs stays; or it cannot load it.
         """
+        instance_id, notice = self._place(wish, suits, tell), ""
+        while True:
+            try:
+                return wait_ready(*self._agent, instance_id or self._place(wish, suits, lambda _: None), tell)
+            except MeshinferError:
+                has_waited = bool(notice)  # the node may have returned during this attempt
+                notice = waiting_text(self._model, get(*self._agent, "/instance").get("waiting_for", ()))
+                if not (notice or has_waited):
+                    raise
+            tell(f"{notice or f'placing {self._model}'} …")
+            instance_id = ""
+            time.sleep(_GOSSIP_SECONDS)
+
+    def _place(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> str:
+        """The id of a suitable instance, which may still be loading."""
         running = instances_of(*self._agent, self._model)
         if self._remembers:
             wish = {**wish, "remember": True}
@@ -175,7 +192,7 @@ class Loader:
             if suits(instance["placement"]):
                 if self._remembers:
                     post(*self._agent, "/instance", _met_by(wish, instance["placement"]))
-                return wait_ready(*self._agent, instance["instance_id"], tell)
+                return instance["instance_id"]
         deadline = time.monotonic() + _GOSSIP_SECONDS
         while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
@@ -186,8 +203,7 @@ class Loader:
             time.sleep(_POLL_SECONDS)
             running = instances_of(*self._agent, self._model)
         tell(f"placing {self._model} …")
-        placed = post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)
-        return wait_ready(*self._agent, placed["instance_id"], tell)
+        return post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)["instance_id"]
 
     def nodes_of(self, instance: Instance) -> str:
         """The names of its nodes, for people."""

@@ -48,8 +48,8 @@ def start(room: Room, name: str, inbound: Inbound, *, has_files: bool = True) ->
     room.start(name)
 
 
-def ask(room: Room, name: str) -> httpx.Response:
-    body = {"model": MODEL, "messages": [{"role": "user", "content": FRANCE}], "temperature": 0, "max_tokens": 16}
+def ask(room: Room, name: str, text: str = FRANCE) -> httpx.Response:
+    body = {"model": MODEL, "messages": [{"role": "user", "content": text}], "temperature": 0, "max_tokens": 16}
     return HTTP.post(f"{room.agents[name].url}/v1/chat/completions", json=body, timeout=PLACE_SECONDS)
 
 
@@ -92,6 +92,23 @@ def test_the_laptop_with_the_files_dials_back(room: Room, inbound: Inbound) -> N
     start(room, "anna", "open", has_files=False)
     start(room, "ben", inbound)
     check_they_serve(room, "anna", "ben")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("serving", ["anna", "ben"])
+def test_replicas_pass_a_firewall_in_both_directions(room: Room, serving: str) -> None:
+    start(room, "anna", "open")
+    start(room, "ben", "drop")
+    room.wait_settled()
+    room.place([room.agents[serving].node_id])
+    assert ask(room, serving, "Here is a long question. " * 40 + FRANCE).is_success
+
+    def is_replicated() -> bool:
+        replicas = get(room.agents[serving], "/cache")["replicas"]
+        return any(each["behind_tokens"] == 0 and each["tokens"] > 256 for each in replicas)
+
+    wait_for("the replica is up to date", PLACE_SECONDS, is_replicated)
+    assert not any("copying slowly" in agent.log() for agent in room.agents.values())
 
 
 @pytest.mark.slow

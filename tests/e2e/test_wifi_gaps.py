@@ -7,6 +7,7 @@ import sys
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from meshinfer.base.units import MIB
 from meshinfer.testing.guarantees import ObservedAnswer
 from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import WifiLaptops
+from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests import slow_except
 
 pytestmark = [
@@ -120,3 +121,21 @@ def test_run_downloads_nothing_while_the_laptop_with_the_files_is_away(model_sto
         command = [sys.executable, "-m", "meshinfer", "run", "--api", asked.url, MODEL, "Hello"]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         assert "needs n0, which has been missing since" in " ".join(done.stderr.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [("load", MODEL), ("run", MODEL, "Say yes.")], ids=["load", "run"])
+def test_a_command_outlasts_a_gap_in_the_transfer_of_the_layers(model_store: Path, words: tuple[str, ...]) -> None:
+    slow_wifi = partial(WifiLaptops, radio=Radio(bits_per_second=20e6))
+    with agent_group(slow_wifi, model_store, 1, MEMORY_BYTES["mlx"]) as group, ThreadPoolExecutor(1) as thread:
+        (group.machines.move_in("n1") / "models").mkdir()
+        asked, fetching = group.agents["n0"], group.start("n1")
+        group.wait_settled()
+        command = [sys.executable, "-m", "meshinfer", *words, "--api", asked.url]
+        done = thread.submit(subprocess.run, command, input="", capture_output=True, text=True, timeout=300)
+        wait_for("n1 fetches", 120, lambda: any(each["progress"] > 0.1 for each in instances(fetching)))
+        group.machines.switch_off("n1")
+        _await_absence(group, 20)
+        group.machines.switch_on("n1")
+        assert done.result().returncode == 0, done.result().stderr
+        assert "waiting for n1" in done.result().stderr.lower()
