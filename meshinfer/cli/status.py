@@ -85,7 +85,7 @@ def mesh(
         parts += ["", links_table(nodes)]
     named = {each["node_id"]: each for each in awaited} | nodes
     for instance in instances:
-        shown = _as_waiting(instance) if waiting_text(instance["model_id"], awaited) else instance
+        shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)

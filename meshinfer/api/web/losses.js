@@ -8,7 +8,7 @@ import { usePolled } from "./polling.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
 
-function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts, shrinks_cache: shrinks }) {
+function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts = [], shrinks_cache: shrinks }) {
   const backups = [...new Set(seats.map(backup))].join("; ");
   const costs = `${evicts.length ? ` and evicts ${listed(evicts.map(shortModel))}` : ""}${shrinks ? ", with a smaller KV cache afterwards" : ""}`;
   return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected))}${costs}: ${backups}.`;
