@@ -20,7 +20,7 @@ from meshinfer.text.interface import TextSide
 from meshinfer.text.reasoning import AnswerPart, AnswerPiece, MarkedParts, Markers
 from meshinfer.text.stop_strings import StopScanner
 from meshinfer.text.tool_calls.formats import INKLING
-from meshinfer.text.tool_calls.parser import Definitions, ToolCall
+from meshinfer.text.tool_calls.parser import CallDelta, Definitions, ToolCall
 from meshinfer.wire.requests import Generated
 
 
@@ -35,9 +35,11 @@ class TextDelta:
     """The model's reasoning, if it marks that."""
     tool_calls: tuple[ToolCall, ...] = ()
     """Complete tool calls."""
+    call_deltas: tuple[CallDelta, ...] = ()
+    """The same calls while they are generated, if the completion streams them."""
 
     def __bool__(self) -> bool:
-        return bool(self.text or self.tokens or self.reasoning or self.tool_calls)
+        return bool(self.text or self.tokens or self.reasoning or self.tool_calls or self.call_deltas)
 
 
 class TextAnswer:
@@ -54,6 +56,7 @@ class TextAnswer:
         parallel_calls: bool = True,
         stop_token_ids: Sequence[int] = (),
         continues: bool = False,
+        streams_calls: bool = False,
     ) -> None:
         """See the arguments of `api.dialect.Tools`.
 
@@ -66,8 +69,10 @@ class TextAnswer:
             parallel_calls: the completion may continue after a call.
             stop_token_ids: tokens that end this completion besides the model's own.
             continues: the completion continues a text, so a space at its start counts.
+            streams_calls: return `call_deltas`. A call that breaks after its first delta is not repeated as text.
         """
         self._model = model
+        self._streams_calls = streams_calls
         self._parts = _parts(model, prompt_ids, tools) if channels else MarkedParts(Markers())
         self._parallel_calls = parallel_calls
         self._detokeniser = model.detokeniser(continues=continues)
@@ -150,7 +155,10 @@ class TextAnswer:
         tokens = list(delta.tokens)
         while self._waiting and self._waiting[0][0] <= self._sent:
             tokens.append(self._waiting.popleft()[1])
-        return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls)
+        whole = tuple(
+            CallDelta(call.name, call.arguments, "complete") for call in delta.tool_calls if self._streams_calls
+        )
+        return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls, whole)
 
 
 def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts | MessageParts:

@@ -7,7 +7,7 @@ import re
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.mlx_lm_files import call_parser
@@ -35,6 +35,18 @@ class ToolCall:
     name: str
     arguments: str
     """A JSON object, as text."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallDelta:
+    """The next piece of a tool call that is being generated. Calls follow each other, and each ends before the next."""
+
+    name: str = ""
+    """Only in a call's first delta."""
+    arguments: str = ""
+    """More of the JSON object. Its last brace comes only with the end `complete`."""
+    end: Literal["", "complete", "broken"] = ""
+    """Only in a call's last delta. `broken`: it was cut off or is malformed, and must not be run."""
 
 
 def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
