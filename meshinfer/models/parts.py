@@ -290,7 +290,8 @@ class ModelPart:
         if held != self._synced:
             for name in {self.index.pieces[number].file for number in held - self._synced}:
                 sync(self.files / name)
-            write_atomically(self.root / "held", bits_of(held, len(self.index.pieces)))
+            # The part may have been deleted during the sync.
+            write_atomically(self.root / "held", bits_of(held, len(self.index.pieces)), make_directory=False)
             self._synced = held
 
     def count_as_held(self, numbers: Iterable[int]) -> None:

@@ -265,7 +265,7 @@ _WINDOWS_ERRORS = {
 }
 
 
-def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> bool:
+def write_atomically(path: Path, content: bytes, *, replace: bool = True, make_directory: bool = True) -> bool:
     """Write `content` to `path`, readable by this user only. Creates a missing directory, which is private too. Blocks.
 
     Returns:
@@ -274,7 +274,8 @@ def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> boo
     Raises:
         OSError: the disk is full, or the directory is not writable. No temporary file is left.
     """
-    make_private_directory(path.parent)
+    if make_directory:
+        make_private_directory(path.parent)
     descriptor, temporary = private_temporary(path)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -470,6 +470,8 @@ async def _finish(part: ModelPart) -> None:
 def _sync(part: ModelPart) -> None:
     try:
         part.sync()
+    except FileNotFoundError:  # deleted meanwhile
+        pass
     except OSError as error:  # the pieces are checked again after the next start
         log.warning("the layers in %s could not be synced to disk: %s", part.root, error)
 
