@@ -228,6 +228,19 @@ async def test_unused_parts_make_room(nodes: dict[NodeId, Node], monkeypatch: py
     assert not part.root.exists()
 
 
+async def test_a_part_deleted_during_its_sync_stays_deleted(
+    nodes: dict[NodeId, Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+    fetched = await ben.fetch(info_of(anna), 0, 1)
+    part = ModelPart(fetched.root, fetched.info, fetched.index, is_new=True)
+    part.count_as_held(fetched.held)
+    monkeypatch.setattr("meshinfer.models.parts.sync", lambda _: ben.parts.remove(TINY))
+    with pytest.raises(FileNotFoundError):
+        part.sync()
+    assert not part.root.exists()
+
+
 async def test_the_last_holder_is_lost(nodes: dict[NodeId, Node]) -> None:
     anna, ben = named(nodes, "anna", "ben")
     info = info_of(anna)
