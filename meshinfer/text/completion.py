@@ -127,19 +127,22 @@ class TextAnswer:
         return delta if self.stop is not None else self._merge(delta, self._scanner.flush())
 
     def _delta(self, parts: Sequence[AnswerPart]) -> TextDelta:
-        text, reasoning, calls = "", "", list[ToolCall]()
+        text, reasoning, calls, deltas = "", "", list[ToolCall](), list[CallDelta]()
         for part in parts:
             if self.is_over:
                 break
-            if part.calls:
+            if part.is_broken_call and self._streams_calls:
+                continue
+            if part.call_delta:
                 text += self._scanner.release()
-                calls += part.calls if self._parallel_calls else part.calls[:1]
+                deltas += [part.call_delta] if self._streams_calls else []
+                calls += part.calls
                 self.calls += len(part.calls)
             elif part.kind == "reasoning":
                 reasoning += "".join([piece.text for piece in part.pieces])
             else:
                 text += self._visible_text(part.pieces)
-        return self._merge(TextDelta("", reasoning=reasoning, tool_calls=tuple(calls)), text)
+        return self._merge(TextDelta("", (), reasoning, tuple(calls), tuple(deltas)), text)
 
     def _visible_text(self, pieces: Sequence[AnswerPiece]) -> str:
         for piece in pieces:
@@ -155,10 +158,7 @@ class TextAnswer:
         tokens = list(delta.tokens)
         while self._waiting and self._waiting[0][0] <= self._sent:
             tokens.append(self._waiting.popleft()[1])
-        whole = tuple(
-            CallDelta(call.name, call.arguments, "complete") for call in delta.tool_calls if self._streams_calls
-        )
-        return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls, whole)
+        return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls, delta.call_deltas)
 
 
 def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts | MessageParts:

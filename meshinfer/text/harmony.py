@@ -15,14 +15,14 @@ import re
 from collections.abc import Callable
 from typing import Literal
 
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, PartKind
+from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
 from meshinfer.text.tool_calls.formats import HARMONY, CallFormat
-from meshinfer.text.tool_calls.parser import Definitions, ToolCall, arguments_text, parse_calls
+from meshinfer.text.tool_calls.parser import Definitions
 
 _MESSAGE, _START, _CHANNEL = "<|message|>", "<|start|>", "<|channel|>"
 MESSAGE_ENDS = ("<|end|>", "<|eom|>")
 _RECIPIENT = re.compile(r"to=([^\s<]+)")
-_VISIBLE_RECIPIENTS = ("user", "commentary")
+_VISIBLE_RECIPIENTS = ("user", "commentary", "assistant")
 _FUNCTIONS = "functions."
 
 
@@ -36,13 +36,12 @@ class ChannelParts:
 
     def __init__(self, form: CallFormat | None, tools: Definitions = ()) -> None:
         """`form`: how the model writes calls; None if it may call no function."""
-        self._form, self._tools = form, tools
+        self._form, self._calls = form, CallMessages(form or HARMONY, tools)
         self._state: PartKind | Literal["header", "call"] = "header"
         self._header = ""
         self._buffer = Buffer()
-        """The first header, which may turn out to be text, or the text of a call."""
+        """The first header, which may turn out to be text."""
         self._is_first = True
-        self._has_calls = False
 
     @property
     def in_reasoning(self) -> bool:
@@ -57,7 +56,7 @@ class ChannelParts:
             if not is_marker and not start.startswith("to="[: len(start)]):
                 self._state = "content"  # a prompt or a small model may leave out the header
         if raw in (_START, *MESSAGE_ENDS):
-            out = self._call(is_complete=True) if self._state == "call" else []
+            out = self._calls.end(is_complete=True) if self._state == "call" else []
             self._state, self._header = "header", ""
             self._buffer.take_all()
             return out
@@ -65,19 +64,20 @@ class ChannelParts:
             if raw == _MESSAGE:
                 self._state = self._state_after(self._header)
                 self._buffer.take_all()
+                name = _recipient(self._header).removeprefix(_FUNCTIONS)
+                self._calls.begin(HARMONY.before_arguments(name) if self._form == HARMONY else "")
             else:
                 self._header += raw
                 self._buffer.pieces.append(piece)
             return []
         if self._state == "call":
-            self._buffer.pieces.append(piece)
-            return []
+            return self._calls.push(piece)
         return [AnswerPart(self._state, (piece,))]
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
-        """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
+        """The parts that were held back. `is_complete`: the model ended the completion itself, not a limit."""
         if self._state == "call":
-            return self._call(is_complete=is_complete)
+            return self._calls.end(is_complete=is_complete)
         if self._state == "header" and _CHANNEL not in self._header and self._buffer.pieces:
             return [AnswerPart("content", tuple(self._buffer.take_all()))]  # it only looked like a header
         return []
@@ -90,21 +90,6 @@ class ChannelParts:
         if channel:
             return "reasoning" if name.strip().startswith("analysis") else "content"
         return "reasoning" if recipient == "self" else "content"
-
-    def _call(self, *, is_complete: bool) -> list[AnswerPart]:
-        assert self._form is not None
-        text, pieces = self._buffer.raw, tuple(self._buffer.take_all())
-        calls: tuple[ToolCall, ...] = ()
-        if is_complete and self._form == HARMONY:
-            arguments = arguments_text(text)
-            name = _recipient(self._header).removeprefix(_FUNCTIONS)
-            calls = (ToolCall(name, arguments),) if arguments is not None else ()
-        elif is_complete:
-            calls = parse_calls(self._form, text, self._tools)
-        if self._has_calls and not is_complete:  # the client runs those before it
-            return []
-        self._has_calls = self._has_calls or bool(calls)
-        return [AnswerPart("content", calls=calls) if calls else AnswerPart("content", pieces)]
 
 
 def _recipient(header: str) -> str:

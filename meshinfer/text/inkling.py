@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, PartKind
+from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
 from meshinfer.text.tool_calls.formats import INKLING
-from meshinfer.text.tool_calls.parser import Definitions, parse_calls
+from meshinfer.text.tool_calls.parser import Definitions
 
 ROLE, THINKING, TEXT, END = "<|message_model|>", "<|content_thinking|>", "<|content_text|>", INKLING.end
 
@@ -32,11 +32,10 @@ class MessageParts:
     """Splits one completion. `last_token` is the text of the prompt's last token, which may be inside a message."""
 
     def __init__(self, last_token: str, tools: Definitions = ()) -> None:
-        self._tools = tools
-        self._state = _STATE_AFTER.get(last_token, "content")
-        self._buffer = Buffer()
-        """A header, or the text of a call."""
+        self._has_tools, self._calls = bool(tools), CallMessages(INKLING, tools)
+        self._header = Buffer()
         self._has_calls = False
+        self._enter(_STATE_AFTER.get(last_token, "content"))
 
     @property
     def in_reasoning(self) -> bool:
@@ -45,26 +44,27 @@ class MessageParts:
     def push(self, piece: AnswerPiece) -> list[AnswerPart]:
         """The parts that `piece` completes."""
         if piece.raw in _STATE_AFTER:
-            out = self._call() if self._state == "call" else []
-            self._state = _STATE_AFTER[piece.raw]
-            self._buffer.take_all()
+            out = self._calls.end(is_complete=True) if self._state == "call" else []
+            self._enter(_STATE_AFTER[piece.raw])
             return out
-        if self._state in ("header", "call"):
-            self._buffer.pieces.append(piece)
+        if self._state == "call":
+            return self._calls.push(piece)
+        if self._state == "header":
+            self._header.pieces.append(piece)
             return []
-        return [AnswerPart("reasoning" if self.in_reasoning else "content", (piece,))]
+        return [AnswerPart(self._state, (piece,))]
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
-        """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
-        if self._state == "call" and is_complete:
-            return self._call()
-        if self._has_calls or not self._buffer.pieces:  # the client runs the calls before one that is cut off
+        """The parts that were held back. `is_complete`: the model ended the completion itself, not a limit."""
+        if self._state == "call":
+            return self._calls.end(is_complete=is_complete)
+        if self._has_calls or not self._header.pieces:  # the client runs the calls before one that is cut off
             return []
-        return [AnswerPart("content", tuple(self._buffer.take_all()))]
+        return [AnswerPart("content", tuple(self._header.take_all()))]
 
-    def _call(self) -> list[AnswerPart]:
-        """A malformed call stays text, and so does any call if there are no functions."""
-        calls = parse_calls(INKLING, self._buffer.raw, self._tools) if self._tools else ()
-        pieces = tuple(self._buffer.take_all())
-        self._has_calls = self._has_calls or bool(calls)
-        return [AnswerPart("content", calls=calls) if calls else AnswerPart("content", pieces)]
+    def _enter(self, state: _State) -> None:
+        self._state: _State = "content" if state == "call" and not self._has_tools else state
+        self._header.take_all()
+        if self._state == "call":
+            self._has_calls = True
+            self._calls.begin(INKLING.start)

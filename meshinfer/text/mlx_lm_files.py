@@ -1,8 +1,8 @@
-"""Model-specific chat templates, markers and tool call parsers from mlx-lm, read from its source files.
+"""Model-specific chat templates, markers and tool call formats from mlx-lm, read from its source files.
 
 Some models have no Jinja template: mlx-lm renders their conversations with a function (`mlx_lm/chat_templates/`). For a
 few types of models it also has settings that their files lack. It recognises how a model marks reasoning and function
-calls (`mlx_lm/tokenizer_utils.py`), and has parsers for these calls (`mlx_lm/tool_parsers/`). Importing mlx-lm would load
+calls (`mlx_lm/tokenizer_utils.py`). Importing mlx-lm would load
 MLX, which the agent never does, so only the one file or function is run.
 """
 
@@ -10,13 +10,10 @@ from __future__ import annotations
 
 import ast
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from importlib import import_module
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Protocol, cast
 
 from meshinfer.base.errors import BadInput, CorruptModel
@@ -25,9 +22,6 @@ from meshinfer.text.conversation import with_json_arguments
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _ARGUMENTS = ("enable_thinking", "thinking_mode", "drop_thinking")
 """Variables that these functions know. They raise an error for others."""
-
-_PARSERS = "_mlx_lm_tool_parsers"
-"""The name under which mlx-lm's parsers are imported here. They import each other, so they need a package."""
 
 
 class Vocabulary(Protocol):
@@ -101,7 +95,7 @@ def function_template(name: Any) -> FunctionTemplate | None:
 @cache
 def tokenizer_defaults(model_type: str) -> Mapping[str, Any]:
     """mlx-lm's settings for models of this type whose own files lack them."""
-    path = _source_path("models", model_type)
+    path = source_path("models", model_type)
     if path is None:
         return {}
     text = path.read_text(encoding="utf-8")
@@ -132,25 +126,9 @@ def call_parser_name(facts: TokenizerFacts) -> str | None:
 
 
 @cache
-def call_parser(name: str) -> Callable[[str, Any], Any] | None:
-    """mlx-lm's function that parses the text between the markers of a call. It may raise any error.
-
-    The first call takes some milliseconds.
-    """
-    path = _source_path("tool_parsers", name)
-    if path is None:
-        return None
-    if _PARSERS not in sys.modules:
-        package = ModuleType(_PARSERS)
-        package.__path__ = [str(path.parent)]
-        sys.modules[_PARSERS] = package
-    return getattr(import_module(f"{_PARSERS}.{name}"), "parse_tool_call", None)
-
-
-@cache
 def _recognisers() -> Mapping[str, Callable[[TokenizerFacts], Any]]:
     """The functions of mlx-lm's `tokenizer_utils.py` that look at a tokenizer. The file itself imports transformers."""
-    path = _source_path("", "tokenizer_utils")
+    path = source_path("", "tokenizer_utils")
     assert path is not None, "mlx-lm is installed, and its version is pinned"
     tree = ast.parse(path.read_text(encoding="utf-8"))
     names = ("_is_xtml_vocab", "_infer_thinking", "_infer_structural_markers", "_infer_tool_parser")
@@ -162,7 +140,7 @@ def _recognisers() -> Mapping[str, Callable[[TokenizerFacts], Any]]:
 
 @cache
 def _function(name: str) -> Callable[..., str] | None:
-    path = _source_path("chat_templates", name)
+    path = source_path("chat_templates", name)
     spec = spec_from_file_location(f"_mlx_lm_chat_template_{name}", path) if path else None
     if spec is None or spec.loader is None:
         return None
@@ -171,7 +149,7 @@ def _function(name: str) -> Callable[..., str] | None:
     return getattr(module, "apply_chat_template", None)
 
 
-def _source_path(folder: str, name: str) -> Path | None:
+def source_path(folder: str, name: str) -> Path | None:
     package = find_spec("mlx_lm")  # finds it without importing it
     if package is None or not _NAME.fullmatch(name):
         return None

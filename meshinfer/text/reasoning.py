@@ -8,17 +8,18 @@
 Markers may be split over tokens or joined with other text, so they are searched in the text. A text that may become a
 marker is held back. Whitespace around a marker belongs to it. A malformed call stays text. So does a
 call that is cut off, unless others precede it: the client runs these, and the model continues with their results.
+A call inside reasoning is held back: it counts only if the model ends the completion without closing the reasoning.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from meshinfer.text.stop_strings import longest_beginning
 from meshinfer.text.tool_calls.formats import CallFormat
-from meshinfer.text.tool_calls.parser import Definitions, ToolCall, calls_before_last, is_cut, parse_calls
+from meshinfer.text.tool_calls.parser import CallDelta, CallScanner, Definitions, Scanned, ToolCall
 from meshinfer.wire.requests import Generated
 
 
@@ -48,11 +49,44 @@ PartKind = Literal["content", "reasoning"]
 
 @dataclass(frozen=True, slots=True)
 class AnswerPart:
-    """The next part of a completion: visible text, reasoning, or complete tool calls."""
+    """The next part of a completion: visible text, reasoning, or a piece of a tool call."""
 
     kind: PartKind
     pieces: tuple[AnswerPiece, ...] = ()
     calls: tuple[ToolCall, ...] = ()
+    """The call that `call_delta` completes."""
+    call_delta: CallDelta | None = None
+    is_broken_call: bool = False
+    """`pieces` are the text of a call that has had deltas."""
+
+
+def _call_parts(scanned: Scanned) -> list[AnswerPart]:
+    return [AnswerPart("content", calls=(call,) if call else (), call_delta=delta) for delta, call in scanned]
+
+
+class CallMessages:
+    """The calls of one completion, in a format that gives each a message of its own."""
+
+    def __init__(self, form: CallFormat, tools: Definitions) -> None:
+        self._form, self._tools = form, tools
+        self._has_calls = False
+        self.begin("")
+
+    def begin(self, header: str) -> None:
+        """Begin a message. `header`: the markup of the call that precedes its text."""
+        self._scanner, self._pieces = CallScanner(self._form, self._tools), list[AnswerPiece]()
+        self._scanner.push(header)
+
+    def push(self, piece: AnswerPiece) -> list[AnswerPart]:
+        self._pieces.append(piece)
+        return _call_parts(self._scanner.push(piece.raw))
+
+    def end(self, *, is_complete: bool) -> list[AnswerPart]:
+        parts = _call_parts(self._scanner.finish(is_complete=is_complete))
+        if self._scanner.calls_length or (self._has_calls and not is_complete):
+            self._has_calls = True
+            return parts
+        return [*parts, AnswerPart("content", tuple(self._pieces), is_broken_call=self._scanner.outcome == "broken")]
 
 
 @dataclass(slots=True)
@@ -122,24 +156,20 @@ class MarkedParts:
         """`begins_in_reasoning`: the prompt ended with the marker before reasoning."""
         self._markers = markers
         self._buffer = Buffer()
-        self._state: PartKind | Literal["call"] = "content"
+        self._state: PartKind = "content"
         self._is_fresh = True
         """Nothing but whitespace has come since the beginning or the last marker."""
         self._has_marker = self._has_content = False
         self._has_calls = False
         self._is_cut_off = False
         """The completion ended before the model's stop token."""
-        self._reasoning_text: list[str] = []
-        self._call_start = 0
-        """In a call: where its text begins in the buffer, after whitespace and the start marker."""
-        self._call_end: int | None = None
-        """In a call: where its first end marker begins, if that seemed to be a part of a value."""
-        self._searched = 0
-        """In a call: where to look for the next end marker."""
-        self._tail = ""
-        """In a call: the end of the text, in which an end marker may begin."""
-        self._open_braces = 0
-        """In a call that is bare JSON: how many objects are open. Only an estimate, because strings may have braces as well."""
+        self._starts = markers.calls.starts if markers.calls else ()
+        self._scanner: CallScanner | None = None
+        """Reads the call with which the buffer begins."""
+        self._held: list[AnswerPiece] = []
+        """Reasoning from its first call on."""
+        self._held_scanner: CallScanner | None = None
+        """Reads `_held`, to release it early if it only mentions a marker."""
         if begins_in_reasoning:
             self._enter("reasoning")
 
@@ -150,21 +180,22 @@ class MarkedParts:
     def push(self, piece: AnswerPiece) -> list[AnswerPart]:
         """The parts that `piece` completes."""
         self._buffer.pieces.append(piece)
-        if self._state == "call" and not self._may_end_call(piece):
-            return []
-        return list(self._parts())
+        scanned = self._scanner.push(piece.raw) if self._scanner else []
+        return [*_call_parts(scanned), *self._parts()]
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
-        """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
+        """The parts that were held back. `is_complete`: the model ended the completion itself, not a limit."""
         out: list[AnswerPart] = []
         self._is_cut_off = not is_complete
-        while self._state == "call":
-            out += self._last_call(is_complete=is_complete)
+        while self._scanner:
+            out += _call_parts(self._scanner.finish(is_complete=is_complete))
+            out += self._end_call(self._scanner, is_cut_off=not is_complete)
             out += self._parts()
+        if self._held and is_complete:
+            return self._calls_in_reasoning()
+        out += self._release()
         if self._buffer.pieces and not self._is_rest_of_marker(self._buffer.raw.strip()):
-            out += self._text("reasoning" if self.in_reasoning else "content", self._buffer.take_all())
-        if self.in_reasoning and is_complete:
-            out += self._calls_in_reasoning()
+            out += self._text(self._state, self._buffer.take_all())
         return out
 
     def _is_rest_of_marker(self, held: str) -> bool:
@@ -177,16 +208,20 @@ class MarkedParts:
 
     def _parts(self) -> Iterator[AnswerPart]:
         """Process as much of the buffer as can be classified."""
-        states = {"content": self._content, "reasoning": self._reasoning, "call": self._call}
-        while raw := self._buffer.raw:
-            state = self._state
-            yield from states[state](raw)
-            if self._state == state and len(self._buffer.raw) == len(raw):
+        while self._scanner or self._buffer.raw:
+            if self._scanner:
+                if not self._scanner.outcome:
+                    return
+                yield from self._end_call(self._scanner, is_cut_off=False)
+                continue
+            raw = self._buffer.raw
+            yield from self._reasoning(raw) if self.in_reasoning else self._content(raw)
+            if not self._scanner and len(self._buffer.raw) == len(raw):
                 return
         if self._buffer.pieces and self._state == "content":  # tokens without text
             yield AnswerPart("content", tuple(self._buffer.take_all()))
 
-    def _enter(self, state: PartKind | Literal["call"]) -> None:
+    def _enter(self, state: PartKind) -> None:
         self._state = state
         self._is_fresh = self._has_marker = True
 
@@ -196,7 +231,7 @@ class MarkedParts:
         if reasoning and self._is_fresh:
             markers += reasoning if not self._has_content else reasoning[:1]  # an end alone: there is no reasoning
         if calls and (self._is_fresh or not calls.is_first):
-            markers.append(calls.start)
+            markers += self._starts
         found = earliest(raw, markers)
         if found is None:
             yield from self._clear_text("content", raw, markers)
@@ -208,10 +243,9 @@ class MarkedParts:
             yield from self._text("content", self._buffer.take(position + 1))
             return
         yield from self._text("content", self._buffer.take(body))
-        if calls and marker == calls.start:
-            self._state = "call"
-            self._call_start = self._searched = position - body + len(marker)
-            self._call_end = None
+        if calls and marker in self._starts:
+            self._scanner = CallScanner(calls, self._markers.tools)
+            yield from _call_parts(self._scanner.push(raw[body:]))
             return
         self._buffer.take(position - body + len(marker))
         self._enter("reasoning" if reasoning and marker == reasoning[0] else "content")
@@ -219,92 +253,62 @@ class MarkedParts:
     def _reasoning(self, raw: str) -> Iterator[AnswerPart]:
         assert self._markers.reasoning is not None
         start, end = self._markers.reasoning
-        if self._is_fresh and raw.lstrip().startswith(start):  # the prompt has it already
+        if self._is_fresh and not self._held and raw.lstrip().startswith(start):  # the prompt has it already
             self._buffer.take(raw.index(start) + len(start))
             return
-        position = raw.find(end)
-        if position < 0:
-            yield from self._clear_text("reasoning", raw, [end, start] if self._is_fresh else [end])
+        calls = self._markers.calls
+        markers = [end, *(self._starts if calls and not calls.is_first else ())]
+        found = earliest(raw, markers)
+        if found is None:
+            yield from self._clear_text("reasoning", raw, [*markers, start] if self._is_fresh else markers)
             return
+        position, marker = found
         body = len(raw[:position].rstrip())
         yield from self._text("reasoning", self._buffer.take(body))
-        self._buffer.take(position - body + len(end))
-        self._enter("content")
-
-    def _call(self, raw: str) -> Iterator[AnswerPart]:
-        """End the call at the next end marker that is not a part of a value."""
-        form = self._markers.calls
-        assert form is not None
-        if form.is_first and (braces := _open_braces(raw)) > 0:
-            self._open_braces = braces
-            return
-        self._open_braces = 1
-        while form.end and (end := raw.find(form.end, self._searched)) >= 0:
-            self._searched = end + len(form.end)
-            if not is_cut(form, raw[self._call_start : end]):
-                yield from self._end_call(raw, end)
-                return
-            self._call_end = end if self._call_end is None else self._call_end
-        self._tail = raw[max(self._searched, len(raw) - len(form.end) + 1) :]
-
-    def _may_end_call(self, piece: AnswerPiece) -> bool:
-        """Whether an end marker is complete. Cheap, because calls may be long."""
-        form = self._markers.calls
-        assert form is not None
-        if form.is_first:
-            self._open_braces += _open_braces(piece.raw)
-            return self._open_braces <= 0
-        self._tail = (self._tail + piece.raw)[-len(form.end) - len(piece.raw) :]
-        return bool(form.end) and form.end in self._tail
-
-    def _last_call(self, *, is_complete: bool) -> Iterator[AnswerPart]:
-        """End a call whose end marker has not come."""
-        form, raw = self._markers.calls, self._buffer.raw
-        assert form is not None
-        if is_complete or not form.end:
-            has_end = form.end and raw.endswith(form.end)  # of bare JSON with braces in its texts
-            yield from self._end_call(raw, len(raw) - len(form.end) if has_end else len(raw))
+        pieces = self._buffer.take(position - body + len(marker))
+        if calls and marker != end:
+            self._held_scanner = self._held_scanner or CallScanner(calls, self._markers.tools)
+            yield from self._text("reasoning", pieces)
         else:
-            yield from self._no_call(len(raw))
+            yield from self._release()
+            self._enter("content")
 
-    def _end_call(self, raw: str, end: int) -> Iterator[AnswerPart]:
-        """Parse the text up to `end` as tool calls. If that fails, it stays text."""
-        form = self._markers.calls
-        assert form is not None
-        text = raw[self._call_start : end]
-        calls = () if is_cut(form, text) else parse_calls(form, text, self._markers.tools)
-        if calls:
-            self._buffer.take(end + len(form.end))
+    def _end_call(self, scanner: CallScanner, *, is_cut_off: bool) -> Iterator[AnswerPart]:
+        """Remove a block of calls from the buffer. What is malformed in it stays text."""
+        self._scanner = None
+        if scanner.calls_length:
+            self._buffer.take(scanner.calls_length)
             self._enter("content")
             self._has_calls = True
-            yield AnswerPart("content", calls=calls)
-        else:
-            yield from self._no_call(end)
+        if is_cut_off and self._has_calls and scanner.outcome != "calls":
+            self._buffer.take_all()
+        elif scanner.outcome == "broken":
+            text = self._text("content", self._buffer.take(scanner.length - scanner.calls_length))
+            yield from (replace(part, is_broken_call=True) for part in text)
+        elif not scanner.calls_length:
+            raw = self._buffer.raw
+            yield from self._text("content", self._buffer.take(len(raw) - len(raw.lstrip()) + 1))
 
-    def _no_call(self, end: int) -> Iterator[AnswerPart]:
-        """Treat a malformed call as text, up to the last start marker or the first end marker in it."""
-        form = self._markers.calls
-        assert form is not None
-        self._state = "content"
-        first = end if self._call_end is None else self._call_end
-        raw = self._buffer.raw
-        inner = -1 if form.is_first else raw.rfind(form.start, self._call_start, first)
-        if self._is_cut_off and self._call_end is None:
-            calls = calls_before_last(form, raw[self._call_start :], self._markers.tools)
-            if calls or (self._has_calls and inner < 0):
-                self._buffer.take_all()
-                yield from [AnswerPart("content", calls=calls)] if calls else []
-                return
-        length = first + len(form.end) if inner < 0 else len(raw[:inner].rstrip())
-        yield from self._text("content", self._buffer.take(length))
+    def _hold(self, scanner: CallScanner, pieces: list[AnswerPiece], raw: str) -> Iterator[AnswerPart]:
+        self._held += pieces
+        scanner.push(raw)
+        is_mention = scanner.outcome == "no call" and not scanner.calls_length
+        if is_mention and earliest(raw, self._starts):  # the next marker has ended it, and may begin a call
+            assert self._markers.calls is not None
+            self._held_scanner = CallScanner(self._markers.calls, self._markers.tools)
+            self._held_scanner.push(raw)
+        elif is_mention:
+            yield from self._release()
+
+    def _release(self) -> Iterator[AnswerPart]:
+        held, self._held, self._held_scanner = self._held, [], None
+        yield from self._text("reasoning", held)
 
     def _calls_in_reasoning(self) -> list[AnswerPart]:
-        """Tool calls in reasoning whose end marker is missing. Calls in terminated reasoning are not run."""
-        text = "".join(self._reasoning_text)
-        if self._markers.calls is None or self._markers.calls.start not in text:
-            return []
         again = MarkedParts(Markers(calls=self._markers.calls, tools=self._markers.tools))
-        return [part for part in [*again.push(AnswerPiece(text)), *again.finish(is_complete=True)] if part.calls]
+        parts = [part for piece in self._held + self._buffer.take_all() for part in again.push(piece)]
+        parts += again.finish(is_complete=True)
+        return [part if part.call_delta else replace(part, kind="reasoning") for part in parts]
 
     # --- text -----------------------------------------------------------------------------------
 
@@ -321,17 +325,14 @@ class MarkedParts:
         raw = "".join([piece.raw for piece in pieces])
         if not raw:
             return
+        if self._held_scanner:
+            yield from self._hold(self._held_scanner, pieces, raw)
+            return
         if self._is_fresh and self._has_marker and (kind == "reasoning" or not self._has_content):
             rest = Buffer(pieces)
             rest.take(len(raw) - len(raw.lstrip()))
             pieces = rest.pieces
         self._is_fresh = False
-        if kind == "reasoning":
-            self._reasoning_text.append(raw)
-        else:
+        if kind == "content":
             self._has_content = True
         yield AnswerPart(kind, tuple(pieces))
-
-
-def _open_braces(text: str) -> int:
-    return text.count("{") - text.count("}")

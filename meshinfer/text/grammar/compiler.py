@@ -167,9 +167,16 @@ class Lark:
         parts = [part for part in self._names.split(text) if part]
         return " ".join(self._token(part) or json.dumps(part, ensure_ascii=False) for part in parts) or '""'
 
-    def until(self, rule: str, end: str) -> str:
-        """The definition of `rule`: any text up to the first `end`, which belongs to it."""
+    def until(self, rule: str, end: str, opener: str = "") -> str:
+        """The definition of `rule`: any text up to the first `end`, which belongs to it.
+
+        An `end` does not count if it closes an `opener` in the same line, as in an XML file.
+        """
         found = self._names.search(end)
+        if found is None and opener:
+            begin, close = (_MEANINGFUL.sub(_escape, text) for text in (opener, end.strip()))
+            unclosed = f"{ANYTHING} /{begin}/ (/.*/ & ~/.*{close}.*/)"
+            return f"{rule}[lazy]: {rule.upper()}\n{rule.upper()}: ({ANYTHING} & ~({unclosed})) {self.literal(end)}"
         if found is None:
             return rf"{rule}[lazy]: /(.|\n)*{_MEANINGFUL.sub(_escape, end)}/"
         # What precedes the token in `end` is whitespace, which may just as well belong to the text.

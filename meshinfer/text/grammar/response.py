@@ -23,6 +23,21 @@ _CHANNEL = "<|channel|>"
 """A token of gpt-oss. Other models that respond in several messages name their recipients instead (`harmony`)."""
 
 
+_SPACE = r"/\s{1,4}/?"
+
+_AROUND_TEXT = {
+    "<|START_TEXT|>": ("<|START_TEXT|>", "<|END_TEXT|>"),
+    "<|START_RESPONSE|>": ("<|START_RESPONSE|>", "<|END_RESPONSE|>"),
+    "<|begin|>assistant": ("<|begin|>assistant <|content|>", ""),
+    "<|open|>response<|sep|>": ("<|open|>response<|sep|>", "<|close|>response<|sep|> <|close|>message<|sep|>"),
+}
+"""Optional markers before and after the text, separated by spaces, by a structural marker: Command, Solar, Kimi K3."""
+_AROUND_CALLS = {
+    "<|begin|>assistant": ("<|begin|>assistant", ""),
+    "<|open|>response<|sep|>": ("<|open|>response<|sep|> <|close|>response<|sep|>", "<|close|>message<|sep|>"),
+}
+
+
 def answer_grammar(
     model: TextSide,
     prompt_ids: Sequence[int],
@@ -42,13 +57,14 @@ def answer_grammar(
     """
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
+    visible = json.loads(text)["grammars"][0] if text else {}
     if text:
-        choices.append(_text_message(model, lark))
+        choices.append(_text_message(model, lark, is_json="json_schema" in visible))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
         form = _in_messages(model.call_format) if names_recipients else model.call_format
-        # Many templates write line breaks before calls, which `reasoning` takes if there is any.
-        choices.append("calls" if model.answers_in_channels or form == INKLING else r"/\n{1,2}/? calls")
+        space = "" if model.answers_in_channels or form == INKLING else _SPACE
+        choices.append(f"{space} {_wrapped('calls', _AROUND_CALLS, model, lark)}")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
     before = _reasoning(model, prompt_ids, lark, rules)
     if names_recipients:
@@ -56,7 +72,7 @@ def answer_grammar(
     rules.insert(0, f"start: {before} ({' | '.join(choices)})")
     grammars: list[Any] = [{"name": "answer", "lark_grammar": "\n".join(rules)}]
     if text:
-        grammars.append({**json.loads(text)["grammars"][0], "name": "text"})
+        grammars.append({**visible, "name": "text"})
     return json.dumps({"grammars": grammars}, ensure_ascii=False)
 
 
@@ -70,6 +86,7 @@ def _in_messages(form: CallFormat) -> CallFormat:
         after_arguments=form.after_arguments + form.closing,
         between="<|eom|><|start|>assistant ",
         closing="",
+        variants=(),
     )
 
 
@@ -88,16 +105,30 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
     if model.reasoning_markers is None:
         return _first_space(model)
     begin, end = model.reasoning_markers
-    rules += [r"reasoning: thoughts /\s{1,4}/?", lark.until("thoughts", end)]
-    return "reasoning" if model.begins_reasoning(prompt_ids) else f"({lark.literal(begin)} reasoning)?"
+    rules += [f"reasoning: thoughts {_SPACE}", lark.until("thoughts", end)]
+    if model.begins_reasoning(prompt_ids):
+        return "reasoning"
+    # An end alone says that there is no reasoning.
+    return f"({_SPACE} ({lark.literal(begin)} reasoning | {lark.literal(end)} {_SPACE}))?"
 
 
-def _text_message(model: TextSide, lark: Lark) -> str:
+def _text_message(model: TextSide, lark: Lark, *, is_json: bool) -> str:
     """The visible text, with the markers of its message if the model writes any."""
     if model.answers_in_channels:
         header = "<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>"
         return f"{lark.literal(header)} @text"
-    return f"{lark.literal(TEXT)} @text {lark.literal(END)}" if model.call_format == INKLING else "@text"
+    if model.call_format == INKLING:
+        return f"{lark.literal(TEXT)} @text {lark.literal(END)}"
+    # Only JSON stays valid after the whitespace with which some reasoning models begin.
+    space = _SPACE if is_json and model.reasoning_markers else ""
+    return f"{space} {_wrapped('@text', _AROUND_TEXT, model, lark)}"
+
+
+def _wrapped(expression: str, around: Mapping[str, tuple[str, str]], model: TextSide, lark: Lark) -> str:
+    for sign in filter(around.__contains__, model.structural_markers):
+        before, after = (" ".join(f"({lark.literal(each)})?" for each in side.split()) for side in around[sign])
+        expression = f"{before} {expression} {after}"
+    return expression
 
 
 def _first_space(model: TextSide) -> str:

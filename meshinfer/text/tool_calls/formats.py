@@ -1,10 +1,11 @@
 """How models write tool calls. Pure.
 
-Each family has a form of its own, which mlx-lm's parser of the same name reads:
+Each family has a form of its own:
 
     opening  before_name NAME after_name ARGUMENTS after_arguments  [between  next call …]  closing
 
-`CallFormat.write` writes calls in this way. A grammar that allows only calls follows the same fields.
+`CallFormat.write` writes calls in this way. The parser and the grammar of forced calls follow the same fields.
+In them, `{id}` stands for a call's id or number, and `{type}` for the JSON type of a value.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
+
+from meshinfer.text.tool_calls.schemas import kind_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,18 @@ class ParameterForm:
     """Text before and after a string, which then stands as it is. None: strings are JSON as well."""
     after_text_name: str = ""
     """Replaces `after_name` before a string, if it is not empty."""
+    python_constants: bool = False
+    """A value may be `True`, `False` or `None`."""
+    nesting: Literal["json", "python", "braces", "elements"] = "json"
+    """How arrays and objects are written. With the last two, members have this form too: in brackets, or without any."""
+    has_cdata: bool = False
+    """A string may stand in a CDATA section."""
+
+    @property
+    def opening_tag(self) -> str:
+        """The beginning of the tag that `after_value` closes."""
+        tag = self.after_value.strip().replace("</", "<")
+        return tag if tag in self.after_name else self.before_name
 
     def for_value(self, key: str, *, is_text: bool) -> ParameterForm:
         """The form of one argument."""
@@ -43,7 +58,7 @@ class CallFormat:
     """How one family of models writes calls."""
 
     parser: str
-    """Name of the parser in mlx-lm, or of one in `own_formats`."""
+    """The family's name: that of its parser in mlx-lm, if it has one."""
     start: str
     """The marker with which calls begin."""
     end: str
@@ -64,6 +79,18 @@ class CallFormat:
     """Only a completion that begins with `start` is a call, because `start` is an ordinary text."""
     sorts_keys: bool = False
     """The model writes arguments in alphabetical order, not in that of the schema."""
+    variants: tuple[CallFormat, ...] = ()
+    """Other ways in which the model writes a single call."""
+
+    @property
+    def bare_start(self) -> str:
+        """The tag with which a call begins if the model leaves out `start`; empty if it has none of its own."""
+        inner = self.before_name.removeprefix(self.start).lstrip().partition("{id}")[0]
+        return inner if "<" in inner else ""
+
+    @property
+    def starts(self) -> tuple[str, ...]:
+        return tuple(filter(None, (self.start, self.bare_start)))
 
     def in_order(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Arguments, or their schemas, in the order in which the model writes them."""
@@ -71,27 +98,49 @@ class CallFormat:
 
     def write(self, calls: Iterable[tuple[str, Mapping[str, Any]]]) -> str:
         """The text of a completion with these calls, each with a name and arguments."""
-        return self.opening + self.between.join(self._one(name, arguments) for name, arguments in calls) + self.closing
+        written = (self._one(name, arguments, number) for number, (name, arguments) in enumerate(calls))
+        return self.opening + self.between.join(written) + self.closing
 
-    def before_arguments(self, name: str) -> str:
+    def before_arguments(self, name: str, call_id: str = "0") -> str:
         """The beginning of a call of the function `name`."""
-        return self.before_name + name + self.after_name.replace("{name}", name)
+        return (self.before_name + "{name}" + self.after_name).replace("{id}", call_id).replace("{name}", name)
 
-    def _one(self, name: str, arguments: Mapping[str, Any]) -> str:
-        return f"{self.before_arguments(name)}{self._arguments(self.in_order(arguments))}{self.after_arguments}"
+    def _one(self, name: str, arguments: Mapping[str, Any], number: int) -> str:
+        call_id = str(number + (self.parser == "kimi_k3"))  # it counts from 1
+        text = self._arguments(arguments)
+        return f"{self.before_arguments(name, call_id)}{text}{self.after_arguments.replace('{id}', call_id)}"
 
     def _arguments(self, arguments: Mapping[str, Any]) -> str:
-        form = self.parameters
+        form, arguments = self.parameters, self.in_order(arguments)
         if form is None:
             return json.dumps(arguments, ensure_ascii=False)
-        return form.between.join(_argument(form, key, value) for key, value in arguments.items())
+        return form.between.join(self._argument(form, key, value) for key, value in arguments.items())
+
+    def _argument(self, form: ParameterForm, key: str, value: Any) -> str:
+        own = form.for_value(key, is_text=isinstance(value, str))
+        after_name = own.after_name.replace("{type}", kind_of(value).replace("integer", "number"))
+        return f"{own.before_name}{key}{after_name}{self._value(form, value)}{own.after_value}"
+
+    def _value(self, form: ParameterForm, value: Any) -> str:
+        match value, form.nesting:
+            case str(), _ if form.has_cdata and re.search("[<&\n]", value):
+                return f"<![CDATA[{value}]]>"
+            case str(), _ if form.quote is not None:
+                return f"{form.quote}{value}{form.quote}"
+            case dict(), "braces":
+                return f"{{{self._arguments(value)}}}"
+            case list(), "braces":
+                return f"[{','.join(self._value(form, item) for item in value)}]"
+            case dict(), "elements":
+                return self._arguments(value)
+            case list(), "elements":
+                return "".join(self._argument(form, "item", item) for item in value)
+            case _:
+                return json.dumps(value, ensure_ascii=False)
 
 
-def _argument(form: ParameterForm, key: str, value: Any) -> str:
-    form = form.for_value(key, is_text=isinstance(value, str))
-    is_plain = isinstance(value, str) and form.quote is not None
-    text = f"{form.quote}{value}{form.quote}" if is_plain else json.dumps(value, ensure_ascii=False)
-    return f"{form.before_name}{key}{form.after_name}{text}{form.after_value}"
+def _with_variants(form: CallFormat, *changes: Mapping[str, Any]) -> CallFormat:
+    return replace(form, variants=tuple(replace(form, **each) for each in changes))
 
 
 def json_list(start: str, end: str, name: str = "name", arguments: str = "arguments") -> CallFormat:
@@ -119,7 +168,7 @@ COMMON_FORMAT = CallFormat(
 )
 """The commonest form. Models whose chat template does not mention tools are asked for it."""
 
-HARMONY = CallFormat(
+_HARMONY = CallFormat(
     parser="harmony",
     start="<|channel|>commentary to=functions.",
     end="<|call|>",
@@ -127,6 +176,14 @@ HARMONY = CallFormat(
     after_name=" <|constrain|>json<|message|>",
     after_arguments="<|call|>",
     between="<|start|>assistant",
+)
+HARMONY = _with_variants(
+    _HARMONY,
+    {"after_name": " json<|message|>"},
+    *(
+        {"before_name": " to=functions.", "after_name": f"<|channel|>commentary {kind}<|message|>"}
+        for kind in ("json", "<|constrain|>json", "<|constrain|> json")
+    ),
 )
 """How gpt-oss writes a call: `harmony` reads it."""
 
@@ -153,7 +210,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             before_name="<tool_call>\n<function=",
             after_name=">\n",
             after_arguments="</function>\n</tool_call>",
-            parameters=ParameterForm("<parameter=", ">\n", "\n</parameter>\n", quote=""),
+            parameters=ParameterForm("<parameter=", ">\n", "\n</parameter>\n", quote="", python_constants=True),
         ),
         CallFormat(
             parser="glm47",
@@ -193,7 +250,9 @@ _FORMATS: Mapping[str, CallFormat] = {
             before_name='<function name="',
             after_name='">',
             after_arguments="</function>",
-            parameters=ParameterForm('<param name="', '">', "</param>", quote=""),
+            parameters=ParameterForm(
+                '<param name="', '">', "</param>", quote="", python_constants=True, nesting="python", has_cdata=True
+            ),
         ),
         CallFormat(
             parser="muse_spark",
@@ -216,7 +275,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             after_arguments=")",
             between=", ",
             closing="]<|tool_call_end|>",
-            parameters=ParameterForm("", "=", between=", "),
+            parameters=ParameterForm("", "=", between=", ", python_constants=True, nesting="python"),
         ),
         CallFormat(
             parser="gemma4",
@@ -226,7 +285,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             after_name="{",
             after_arguments="}<tool_call|>",
             between="",
-            parameters=ParameterForm("", ":", between=",", quote='<|"|>'),
+            parameters=ParameterForm("", ":", between=",", quote='<|"|>', python_constants=True, nesting="braces"),
             sorts_keys=True,
         ),
         CallFormat(
@@ -237,7 +296,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             after_name="{",
             after_arguments="}<end_function_call>",
             between="",
-            parameters=ParameterForm("", ":", between=",", quote="<escape>"),
+            parameters=ParameterForm("", ":", between=",", quote="<escape>", nesting="braces"),
             sorts_keys=True,
         ),
         CallFormat(
@@ -246,7 +305,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             end="<|tool_calls_section_end|>",
             opening="<|tool_calls_section_begin|>",
             before_name="<|tool_call_begin|>functions.",
-            after_name=":0<|tool_call_argument_begin|>",
+            after_name=":{id}<|tool_call_argument_begin|>",
             after_arguments="<|tool_call_end|>",
             between="",
             closing="<|tool_calls_section_end|>",
@@ -257,8 +316,15 @@ _FORMATS: Mapping[str, CallFormat] = {
             end="<|close|>tools<|sep|>",
             opening="<|open|>tools<|sep|>",
             before_name='<|open|>call tool="',
-            after_name='" index="1"<|sep|><|open|>json type="object"<|sep|>',
-            after_arguments="<|close|>json<|sep|><|close|>call<|sep|>",
+            after_name='" index="{id}"<|sep|>',
+            after_arguments="<|close|>call<|sep|>",
+            parameters=ParameterForm(
+                '<|open|>argument key="',
+                '" type="{type}"<|sep|>',
+                "<|close|>argument<|sep|>",
+                quote="",
+                after_text_name='" type="string"<|sep|>',
+            ),
             between="",
             closing="<|close|>tools<|sep|>",
         ),
@@ -281,9 +347,20 @@ def format_for(parser: str, template: str) -> CallFormat | None:
     None for a parser that this version of meshinfer does not know.
     """
     if parser == "mistral" and "[ARGS]" not in template:
-        return replace(json_list("[TOOL_CALLS]", ""), parser=parser)
+        listed = replace(json_list("[TOOL_CALLS]", ""), parser=parser)
+        return _with_variants(listed, {"after_arguments": ', "id": "{id}"}'})
+    if parser == "mistral":
+        return _with_variants(_FORMATS[parser], {"after_name": "[CALL_ID]{id}[ARGS]"})
+    if parser == "kimi_k3":
+        form = _FORMATS[parser]
+        before, after = (
+            f'{form.after_name}<|open|>json type="object"<|sep|>',
+            f"<|close|>json<|sep|>{form.after_arguments}",
+        )
+        return _with_variants(form, {"after_name": before, "after_arguments": after, "parameters": None})
     if parser == "glm47" and re.search(r"</arg_key>(\\n|\n)\s*<arg_value>", template):  # GLM 4.5 and 4.6
-        lines = ParameterForm("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>\n", quote="")
+        after = "</arg_value>" if "'\\n<arg_value>'" in template else "</arg_value>\n"  # Ling has no line break there
+        lines = ParameterForm("<arg_key>", "</arg_key>\n<arg_value>", after, quote="")
         return replace(_FORMATS[parser], after_name="\n", parameters=lines)
     if parser == "laguna":  # reads the same as GLM's
         return replace(_FORMATS["glm47"], parser=parser)

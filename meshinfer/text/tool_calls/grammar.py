@@ -7,17 +7,25 @@ cannot be compiled: only few clients ask for strict tools, and many have schemas
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import count
 from typing import Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.grammar.compiler import Lark, closed, grammar_of, json_value
 from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
+from meshinfer.text.tool_calls.schemas import Schema
 
 MOST_CALLS = 32
 """Maximum number of calls in one completion. Small models repeat a call until their last token otherwise."""
 _ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
-_OTHER_TYPES = ("number", "boolean", "null", "array", "object")
+_PLACEHOLDERS = {"{id}": "/[A-Za-z0-9_-]{1,40}/", "{type}": "/number|integer|boolean|null|array|object/"}
+_ANY_KEY = "/[A-Za-z0-9_.-]+/"
+_LINES = r"/\n{1,2}/?"
+_PYTHON_STRING = r"/'([^'\\]|\\(.|\n))*'/"
+_PYTHON_MEMBER = ParameterForm("'", "': ", between=", ", python_constants=True, nesting="python")
+_TEXT_LIMITS = {"pattern", "format", "minLength", "maxLength"}
 
 
 def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark, *, parallel: bool) -> list[str]:
@@ -29,30 +37,21 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
         lark: knows the model's special tokens.
         parallel: allow several calls.
     """
-    functions = [tool["function"] for tool in tools]
+    rules = _Rules(form, lark)
+    calls = [rules.call(tool["function"]) for tool in tools]
     # A text is read as the longest literal that it begins, so "\n" must not compete with "\n</calls>".
     space = "\n" if form.between.startswith("\n") and form.closing.startswith("\n") else ""
     after, between, closing = map(
         lark.literal, (space, form.between.removeprefix(space), form.closing.removeprefix(space))
     )
     if form.between == "\n" and not space:
-        between += "?"  # the models of one form differ in this
+        between = _LINES  # the models of one form differ in this
     more = f"({between} call {after}){{0,{MOST_CALLS - 1}}}" if parallel else ""
-    rules = [
+    return [
         f"calls: {lark.literal(form.opening)} call {after} {more} {closing}",
-        "call: " + " | ".join(f"call_{index}" for index in range(len(functions))),
+        f"call: {' | '.join(calls)}",
+        *rules.lines,
     ]
-    for index, function in enumerate(functions):
-        begin = lark.literal(form.before_arguments(function["name"]))
-        rules.append(f"call_{index}: {begin} arguments_{index} {lark.literal(form.after_arguments)}")
-        schema = _parameters(function)
-        if isinstance(properties := schema.get("properties"), dict):
-            schema = {**schema, "properties": form.in_order(properties)}
-        if form.parameters is None:
-            rules.append(f"arguments_{index}: {json_value(schema)}")
-        else:
-            rules += _one_by_one(f"arguments_{index}", schema, form.parameters, lark)
-    return rules
 
 
 def _parameters(function: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -65,65 +64,128 @@ def _parameters(function: Mapping[str, Any]) -> Mapping[str, Any]:
     return closed(schema)
 
 
-def _one_by_one(rule: str, schema: Mapping[str, Any], form: ParameterForm, lark: Lark) -> list[str]:
-    """Rules for arguments that are written one by one, in the order of the schema.
+class _Rules:
+    """Collects rules. Its methods return expressions that use them."""
 
-    `RULE_0` and so on stand for the arguments from that one on; with `_more`, another one precedes them.
-    """
-    properties = schema.get("properties")
-    between = lark.literal(form.between)
-    if not isinstance(properties, dict) or not properties:
-        if "{name}" in form.after_value:  # no grammar can repeat an arbitrary name
-            return [f'{rule}: ""']
-        form = form.for_value("", is_text=True)
-        name = f"{lark.literal(form.before_name)} /[A-Za-z0-9_.-]+/ {lark.literal(form.after_name)}"
-        return [
-            f"{rule}: ({rule}_any ({between} {rule}_any)*)?",
-            f"{rule}_any: {name} {rule}_value",
-            *_value(f"{rule}_value", {}, form, lark),
-        ]
-    listed = schema.get("required")
-    required = listed if isinstance(listed, list) else []
-    definitions = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
-    entries = list(properties.items())
-    rules = [f"{rule}: {rule}_0"]
-    for index, (key, described) in enumerate(entries):
-        own = f"{rule}_{index}"
-        value = described if isinstance(described, dict) else {}
-        written = form.for_value(key, is_text="string" in _kinds(value))
-        name = lark.literal(f"{written.before_name}{key}{written.after_name}")
-        rules.append(f"{own}_one: {name} {own}_value")
-        rules += _value(f"{own}_value", value, written, lark, definitions)
-        skip = f"{rule}_{index + 1}"
-        rules.append(f"{own}: {own}_one {skip}_more" + ("" if key in required else f" | {skip}"))
-        rules.append(f"{own}_more: {between} {own}_one {skip}_more" + ("" if key in required else f" | {skip}_more"))
-    return [*rules, f'{rule}_{len(entries)}: ""', f'{rule}_{len(entries)}_more: ""']
+    def __init__(self, form: CallFormat, lark: Lark) -> None:
+        self._form, self._lark = form, lark
+        self.lines: list[str] = []
+        self._numbers = count()
+        self._values: dict[tuple[str, ParameterForm, str], str] = {}
+        """The rules of one function's values, which a recursive schema uses again."""
+        self._undefined: list[tuple[str, Schema, ParameterForm, str]] = []
 
+    def call(self, function: Mapping[str, Any]) -> str:
+        node, forms = _parameters(function), (self._form, *self._form.variants)
+        if isinstance(properties := node.get("properties"), dict):
+            node = {**node, "properties": self._form.in_order(properties)}
+        self._values.clear()
+        arguments = {
+            tags: self._rule(self._object(Schema(node), tags) if tags else json_value(node))
+            for tags in dict.fromkeys(form.parameters for form in forms)
+        }
+        while self._undefined:  # not by recursion: definitions may refer to each other in long chains
+            rule, schema, tags, after = self._undefined.pop()
+            choices = (each for choice in schema.choices for each in self._spellings(choice, tags, after))
+            self.lines.append(f"{rule}: {' | '.join(dict.fromkeys(choices))}")
+        return " | ".join(
+            f"{self._markup(form.before_arguments(function['name'], '{id}'))} {arguments[form.parameters]} "
+            f"{_LINES if form.parameters and form.parameters.before_name else ''} {self._markup(form.after_arguments)}"
+            for form in forms
+        )
 
-def _kinds(schema: Mapping[str, Any]) -> set[str]:
-    kinds = schema.get("type", () if schema else ("string", *_OTHER_TYPES))
-    return {kinds} if isinstance(kinds, str) else set(kinds)
+    def _name(self) -> str:
+        return f"part_{next(self._numbers)}"
 
+    def _rule(self, expression: str) -> str:
+        self.lines.append(f"{(name := self._name())}: {expression}")
+        return name
 
-def _value(
-    rule: str,
-    schema: Mapping[str, Any],
-    form: ParameterForm,
-    lark: Lark,
-    definitions: Mapping[str, Any] | None = None,
-) -> list[str]:
-    """Rules for the value of one argument and the text after it."""
-    after = lark.literal(form.after_value)
-    as_json = f"{json_value({**(definitions or {}), **schema})} {after}"
-    kinds = _kinds(schema)
-    if form.quote is None or "string" not in kinds:
-        return [f"{rule}: {as_json}"]
-    quote = lark.literal(form.quote)
-    options = schema.get("enum")
-    if isinstance(options, list) and all(isinstance(option, str) for option in options):
-        texts = " | ".join(map(lark.literal, options))
-        return [f"{rule}: {quote} ({texts}) {quote} {after}"]
-    others = [kind for kind in _OTHER_TYPES if kind in kinds]
-    # Without quotes, any value looks like a text.
-    otherwise = f" | {json_value({**schema, 'type': others})} {after}" if form.quote and others else ""
-    return [f"{rule}: {quote} {rule}_text{otherwise}", lark.until(f"{rule}_text", form.quote + form.after_value)]
+    def _markup(self, text: str) -> str:
+        # One literal for each token of Kimi K3, whose variants begin alike.
+        parts = filter(None, re.split(r"(\{id\}|\{type\})|(?<=\|>)", text))
+        return " ".join(_PLACEHOLDERS.get(part) or self._lark.literal(part) for part in parts)
+
+    def _object(self, schema: Schema, form: ParameterForm) -> str:
+        return f"({' | '.join(self._members(choice, form) for choice in schema.choices)})"
+
+    def _members(self, schema: Schema, form: ParameterForm) -> str:
+        """Members that are written one by one, in the order of the schema."""
+        between, first, later = self._lark.literal(form.between), '""', '""'
+        if not schema.properties and schema.node.get("additionalProperties") is not False:
+            member = self._member(None, schema.member(""), form)
+            return f"({member} ({between} {member})*)?"
+        # From the last member backwards: those from here on, without and with one before them.
+        for key, value in reversed([*self._form.in_order(schema.properties).items()]):
+            rest, is_required = f"{self._member(key, value, form)} {later}", schema.requires(key)
+            first = self._rule(rest if is_required else f"{rest} | {first}")
+            later = self._rule(f"{between} {rest}" if is_required else f"{between} {rest} | {later}")
+        return first
+
+    def _member(self, key: str | None, schema: Schema, form: ParameterForm) -> str:
+        """A member with this key; with any key for None."""
+        literal = self._lark.literal
+        before = f"{literal(form.before_name)} {_ANY_KEY if key is None else literal(key)}"
+        after, repeats, last = form.after_value.partition("{name}")
+        closing = f"{_ANY_KEY if key is None else literal(key)} {literal(last)}" if repeats else ""
+        kinds = {form.after_name: schema.kinds}
+        if form.after_text_name:
+            kinds = {form.after_text_name: schema.kinds & {"string"}, form.after_name: schema.kinds - {"string"}}
+        elif form.quote == "" and schema.texts is None and form.nesting != "elements":
+            kinds = {form.after_name: {"string"}}  # without quotes, any value is also a text
+        values = (
+            f"{self._markup(after_name)} {self._value(schema.only(own), form, after)}"
+            for after_name, own in kinds.items()
+            if own
+        )
+        lines = _LINES if form.after_value.endswith(">") else ""
+        return self._rule(f"{lines} {before} ({' | '.join(values)}) {closing}")
+
+    def _value(self, schema: Schema, form: ParameterForm, after: str = "") -> str:
+        """A value and the text after it."""
+        key = json.dumps(schema.node), form, after
+        if key not in self._values:
+            self._values[key] = self._name()
+            self._undefined.append((self._values[key], schema, form, after))
+        return self._values[key]
+
+    def _spellings(self, schema: Schema, form: ParameterForm, after: str) -> Iterator[str]:
+        """The ways to write one alternative of a schema."""
+        literal, kinds = self._lark.literal, set(schema.kinds)
+        end = literal(after)
+        if "string" in kinds:
+            yield from self._strings(schema, form, after)
+        inner = _PYTHON_MEMBER if form.nesting == "python" else form
+        if "object" in kinds and form.nesting != "json":
+            members = self._members(schema, inner)
+            yield f"{members} {end}" if form.nesting == "elements" else f'"{{" {members} "}}" {end}'
+        if "array" in kinds and form.nesting != "json":
+            yield f"{self._array(schema, inner)} {end}"
+        for constant in (True, False, None) if form.python_constants else ():
+            if schema.allows(constant):
+                yield f'"{constant}" {end}'
+        kinds -= {"string"} if form.quote is not None else set()
+        kinds -= {"array", "object"} if form.nesting in ("braces", "elements") else set()
+        if kinds:
+            yield f"{json_value(schema.standalone(kinds))} {end}"
+
+    def _strings(self, schema: Schema, form: ParameterForm, after: str) -> Iterator[str]:
+        literal, quote = self._lark.literal, form.quote
+        if schema.texts is not None:
+            for text in schema.texts:
+                yield literal((repr(text) if quote is None else f"{quote}{text}{quote}") + after)
+        elif quote is not None:
+            is_inline = after.startswith("</")
+            opener = form.opening_tag.partition("=")[0].split()[0] if is_inline else ""
+            self.lines.append(self._lark.until(rule := self._name(), quote + after, opener))
+            yield f"{literal(quote)} {rule}"
+        elif not _TEXT_LIMITS & schema.node.keys():
+            yield f"{_PYTHON_STRING} {literal(after)}"
+
+    def _array(self, schema: Schema, form: ParameterForm) -> str:
+        has_tags = form.nesting == "elements"
+        item = self._member("item", schema.item(), form) if has_tags else self._value(schema.item(), form)
+        least, most = int(schema.node.get("minItems", 0)), schema.node.get("maxItems")
+        more = f"({self._lark.literal(form.between)} {item}){{{max(0, least - 1)},{int(most) - 1 if most else ''}}}"
+        items = '""' if most == 0 else f"({item} {'' if most == 1 else more}){'' if least else '?'}"
+        return items if has_tags else f'"[" {items} "]"'

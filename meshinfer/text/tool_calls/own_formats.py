@@ -1,16 +1,11 @@
-"""How models write tool calls if mlx-lm has no parser for them, and parsers for these forms and for two of mlx-lm's. Pure."""
+"""How models write tool calls if mlx-lm does not recognise their format. Pure."""
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
-from meshinfer.text.mlx_lm_files import call_parser
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, ParameterForm, json_list
-from meshinfer.text.tool_calls.pythonic import pythonic_calls
 
 
 def own_format(*texts: str) -> CallFormat | None:
@@ -86,9 +81,19 @@ _SEED = CallFormat(
     before_name="<seed:tool_call>\n<function=",
     after_name=">\n",
     after_arguments="</function>\n</seed:tool_call>",
-    parameters=ParameterForm("<parameter=", ">", "</parameter>\n", quote=""),
+    parameters=ParameterForm("<parameter=", ">", "</parameter>\n", quote="", python_constants=True, nesting="python"),
 )
 _APERTUS = replace(json_list("<|tools_prefix|>", "<|tools_suffix|>"), before_name='{"', after_name='": ')
+_COMMAND = replace(
+    json_list("<|START_ACTION|>", "<|END_ACTION|>", "tool_name", "parameters"),
+    opening="<|START_ACTION|>[\n    ",
+    before_name='{"tool_call_id": "{id}", "tool_name": "',
+    between=",\n    ",
+    closing="\n]<|END_ACTION|>",
+)
+_JSON_LINES = replace(
+    json_list("<tool_calls>", "</tool_calls>"), opening="<tool_calls>\n", between="\n", closing="\n</tool_calls>"
+)
 _LLAMA = CallFormat(
     parser="bare_json",
     start='{"',
@@ -110,7 +115,7 @@ _MINIMAX = CallFormat(
     after_name='">',
     after_arguments=f"{_SPACE}</invoke>",
     closing=f"\n{_SPACE}</tool_call>",
-    parameters=ParameterForm(f"{_SPACE}<", ">", f"{_SPACE}</{{name}}>", quote=""),
+    parameters=ParameterForm(f"{_SPACE}<", ">", f"{_SPACE}</{{name}}>", quote="", nesting="elements"),
 )
 _MIMO = replace(
     _SEED,
@@ -120,14 +125,14 @@ _MIMO = replace(
     after_name=">",
     after_arguments="</function></tool_call>",
     between="",
-    parameters=ParameterForm("<parameter=", ">", "</parameter>", quote=""),
+    parameters=ParameterForm("<parameter=", ">", "</parameter>", quote="", python_constants=True),
 )
 _SOLAR = CallFormat(
     parser="solar",
     start="<|tool_calls|>",
     end="",
     opening="<|tool_calls|>",
-    before_name="<|tool_call:begin|>call<|tool_call:name|>",
+    before_name="<|tool_call:begin|>{id}<|tool_call:name|>",
     after_name="<|tool_call:args|>",
     after_arguments="<|tool_call:end|>",
     between="",
@@ -157,194 +162,20 @@ OWN_FORMATS: Sequence[tuple[str, CallFormat]] = (
     ("<｜DSML｜function_calls>", _dsml("function_calls")),
     ("<｜DSML｜tool_calls>", _dsml("tool_calls")),
     ("<｜DSML｜ calls>", _dsml("calls", " ")),
-    ("```json' + '\\n' + tool['function']", _OLD_DEEPSEEK),
-    ("<｜tool▁calls▁begin｜>", _DEEPSEEK),
+    ("```json' + '\\n' + tool['function']", replace(_OLD_DEEPSEEK, variants=(_DEEPSEEK,))),
+    ("<｜tool▁calls▁begin｜>", replace(_DEEPSEEK, variants=(_OLD_DEEPSEEK,))),
     ("<seed:tool_call>", _SEED),
     ("<|tool_call:args|>", _SOLAR),
     ("<|function_call|>", _GIGACHAT),
     ("<function=example_function_name>{", _FUNCTIONARY),
     ("<|tools_prefix|>", _APERTUS),
-    ("<|START_ACTION|>", json_list("<|START_ACTION|>", "<|END_ACTION|>", "tool_name", "parameters")),
+    ("<|START_ACTION|>", _COMMAND),
     ("<TOOLCALL>", json_list("<TOOLCALL>", "</TOOLCALL>")),
+    ('<tool_calls>\n{"name"', _JSON_LINES),
     ("<tool_calls>", json_list("<tool_calls>", "</tool_calls>")),
     ("<|tool_call|>", json_list("<|tool_call|>", "")),
     ("<tool_call>", COMMON_FORMAT),
     ("ipython", _LLAMA),
 )
 """Each with a text by which the model is recognised: DeepSeek, Seed, Solar Open, GigaChat, Functionary, Apertus,
-Command, Nemotron, Apriel, Granite, Llama 3. The first match counts."""
-
-
-# --- parsers --------------------------------------------------------------------------------------
-
-
-def _json_objects(text: str, _: Any) -> list[Any]:
-    """JSON objects one after the other, in a list or not."""
-    decoder = json.JSONDecoder()
-    found: list[Any] = []
-    position = 0
-    while position < len(text):
-        if text[position] in " \n\r\t,;":
-            position += 1
-            continue
-        value, position = decoder.raw_decode(text, position)
-        found += value if isinstance(value, list) else [value]
-    return [_named(entry) for entry in found]
-
-
-def _named(entry: Any) -> Any:
-    """{"name": …, "arguments": …} from one of its variants."""
-    if not isinstance(entry, dict):
-        raise TypeError("a call is an object")
-    if "tool_name" in entry:
-        return {"name": entry["tool_name"], "arguments": entry.get("parameters")}
-    if "name" not in entry and len(entry) == 1:
-        ((name, arguments),) = entry.items()
-        if isinstance(arguments, dict):
-            return {"name": name, "arguments": arguments}
-    return entry
-
-
-def _bare_json(text: str, tools: Any) -> list[Any]:
-    """An object without markers is a call only if it has a function's name and arguments."""
-    calls = _json_objects(f"{_LLAMA.start}{text}{_LLAMA.end}", tools)
-    names = {tool["function"]["name"] for tool in tools}
-    if not all(call.get("name") in names and ("parameters" in call or "arguments" in call) for call in calls):
-        raise ValueError("a response in JSON")
-    return calls
-
-
-_DEEPSEEK_CALL = re.compile(
-    r"<｜tool▁call▁begin｜>(?:function<｜tool▁sep｜>)?\s*([^\s<]+?)\s*(?:<｜tool▁sep｜>|```json)(.*?)(?:```\s*)?<｜tool▁call▁end｜>",
-    re.DOTALL,
-)
-
-
-def _deepseek(text: str, _: Any) -> list[Any]:
-    return [{"name": name, "arguments": json.loads(arguments)} for name, arguments in _DEEPSEEK_CALL.findall(text)]
-
-
-_INVOKE = re.compile(r'<｜DSML｜ ?invoke name="([^"]+)">(.*?)</｜DSML｜ ?invoke>', re.DOTALL)
-_PARAMETER = re.compile(
-    r'<｜DSML｜ ?parameter name="([^"]+)"(?: string="(true|false)")?>(.*?)</｜DSML｜ ?parameter>', re.DOTALL
-)
-
-
-def _dsml_calls(text: str, _: Any) -> list[Any]:
-    return [
-        {
-            "name": name,
-            "arguments": {
-                key: json.loads(value) if kind == "false" else value for key, kind, value in _PARAMETER.findall(body)
-            },
-        }
-        for name, body in _INVOKE.findall(text)
-    ]
-
-
-def _inkling(text: str, _: Any) -> list[Any]:
-    call = json.loads(text)
-    return [{"name": call["name"], "arguments": call.get("args", call.get("arguments"))}]
-
-
-_SOLAR_CALL = re.compile(r"<\|tool_call:name\|>(.*?)<\|tool_call:args\|>(.*?)<\|tool_call:end\|>", re.DOTALL)
-
-
-def _solar(text: str, _: Any) -> list[Any]:
-    return [{"name": name, "arguments": arguments} for name, arguments in _SOLAR_CALL.findall(text)]
-
-
-def _functionary(text: str, _: Any) -> list[Any]:
-    name, arguments = text.split(">", 1)
-    return [{"name": name, "arguments": arguments}]
-
-
-_TAG = re.compile(r"<(/?)(?:ifm\|)?(tool_call|arg_key|arg_value)(?::opensource)?>")
-_SEPARATOR = re.compile(r"<tool_sep(?::opensource)?>")
-
-
-def _tagged_calls(text: str, tools: Any) -> list[Any]:
-    parse = call_parser("glm47")
-    assert parse is not None, "mlx-lm's version is pinned"
-    plain = _TAG.sub(r"<\1\2>", _SEPARATOR.sub("", text))
-    return [parse(call, tools) for call in re.findall("<tool_call>(.*?)</tool_call>", plain, re.DOTALL)]
-
-
-_GEMMA_NAME = re.compile(r"call:\s*([^\s{]+)\s*(?=\{)")
-_GEMMA_PART = re.compile(
-    r"""(?s)<\|"\|>(.*?)<\|"\|>|"(?:\\.|[^"\\])*"|(?<=[{,])\s*([^\s{}\[\],:"<][^{}\[\],:"<]*)(?=:)|\bNone\b"""
-)
-"""A string, a string of JSON, a key without quotes, or what the template writes for null."""
-
-
-def _gemma(text: str, _: Any) -> list[Any]:
-    """mlx-lm's parser knows no keys such as `-n`, and no names with dots."""
-
-    def as_json(part: re.Match[str]) -> str:
-        string, key = part.groups()
-        if part.lastindex:
-            return json.dumps(key.rstrip() if key else string)
-        return "null" if part[0] == "None" else part[0]
-
-    calls: list[Any] = []
-    while name := _GEMMA_NAME.search(text):
-        text = _GEMMA_PART.sub(as_json, text[name.end() :])
-        arguments, end = json.JSONDecoder(strict=False).raw_decode(text)
-        calls.append({"name": name[1], "arguments": arguments})
-        text = text[end:]
-    return calls
-
-
-_ELEMENT = re.compile(r'(?s)<(/?)([^<>]*?)(?: name="([^"]*)")?>(.*)')
-_Element = tuple[str, str, list["_Element"]]
-"""Its name, its text, and the elements in it."""
-
-
-def _minimax(text: str, tools: Any) -> list[Any]:
-    """Objects and arrays are nested elements."""
-    calls: list[_Element] = []
-    inside = [calls]
-    for part in text.split(_SPACE)[1:]:
-        if (tag := _ELEMENT.fullmatch(part)) is None:
-            raise ValueError("no tag")
-        if tag[1]:
-            inside.pop()
-        else:
-            inside[-1].append((tag[3] or tag[2], tag[4], children := []))
-            inside.append(children)
-    if len(inside) != 1:
-        raise ValueError("an element without an end")
-    schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
-    return [{"name": call[0], "arguments": _element_value(call, schemas.get(call[0])) or {}} for call in calls]
-
-
-def _element_value(element: _Element, schema: Any) -> Any:
-    _, text, children = element
-    schema = schema if isinstance(schema, dict) else {}
-    kind, properties = schema.get("type"), schema.get("properties") or {}
-    if children and kind != "object" and all(name == "item" for name, _, _ in children):
-        return [_element_value(child, schema.get("items")) for child in children]
-    if children:
-        return {child[0]: _element_value(child, properties.get(child[0])) for child in children}
-    if kind == "string":
-        return text
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text if text.strip() else [] if kind == "array" else {} if kind == "object" else ""
-
-
-OWN_PARSERS: Mapping[str, Callable[[str, Any], list[Any]]] = {
-    "json_objects": _json_objects,
-    "bare_json": _bare_json,
-    "deepseek": _deepseek,
-    "dsml": _dsml_calls,
-    "inkling": _inkling,
-    "gemma4": _gemma,
-    "solar": _solar,
-    "functionary": _functionary,
-    "tagged": _tagged_calls,
-    "minimax_m3": _minimax,
-    "pythonic": pythonic_calls,  # mlx-lm's reads only valid Python correctly
-}
-"""By `CallFormat.parser`. Each gets the text between the markers and the functions, and may raise any error."""
+Command, Nemotron, MiniMax M1, Apriel, Granite, Llama 3. The first match counts."""

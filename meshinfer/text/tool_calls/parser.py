@@ -1,31 +1,32 @@
-"""Reads tool calls from the text between a model's markers, with mlx-lm's parsers. Pure."""
+"""Reads tool calls in any `CallFormat` while they are generated, in linear time. Pure.
+
+`CallScanner` reads the markup around the arguments; `tags` and `literals` read these. A call is complete only after its
+closing markup. If the model ends the completion itself, markup after the end of the arguments may be missing.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from meshinfer.text.encoding import without_lone_surrogates
-from meshinfer.text.mlx_lm_files import call_parser
-from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
-from meshinfer.text.tool_calls.own_formats import OWN_PARSERS
+from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading
+from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.tool_calls.literals import Literals
+from meshinfer.text.tool_calls.pythonic import pythonic_calls
+from meshinfer.text.tool_calls.schemas import Schema
+from meshinfer.text.tool_calls.tags import Certainty, TaggedArguments
 
 Definitions = Sequence[Mapping[str, Any]]
 """The functions of a request in OpenAI's format."""
 
-
-_CALL_ID = re.compile(r"\[CALL_ID\][^\[]*")
-
-
-_STRIPPING = ("glm47", "laguna", "longcat", "minimax_m2", "muse_spark", "qwen3_coder", "tagged")
-"""Parsers that strip strings or read them as JSON. That would change the indentation of code, or the content of a file."""
-
-_MOST_NESTED = 8
-"""How many places are tried as the beginning of a call: in some forms, its arguments may contain the same text, such as `{"`."""
+_NAME = re.compile(r"""[^\n<>"'\[\]{}`]*""")
+_NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function"), ("arguments", "parameters", "args")
+_ID_KEYS = ("id", "tool_call_id", "type")
+_NAMESPACE = "functions."
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,53 +50,251 @@ class CallDelta:
     """Only in a call's last delta. `broken`: it was cut off or is malformed, and must not be run."""
 
 
-def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
-    """The calls in `text`, which stands between the markers of `form`. Empty if it is something else."""
-    parse = OWN_PARSERS.get(form.parser) or call_parser(form.parser)
-    if parse is None:
-        return ()
-    if form.parser == "mistral":  # it takes the id of a call for its name
-        text = _CALL_ID.sub("", text)
-    try:
-        parsed = parse(text, list(tools))
-    except Exception:  # noqa: BLE001 - the parsers raise any kind of error for text that is no call
-        return ()
-    entries = parsed if isinstance(parsed, list) else [parsed]
-    if form.parameters and form.parameters.quote == "" and form.parser in _STRIPPING:
-        _restore_texts(entries, form.parameters, text, tools)
-    calls = [_call(entry, tools, has_types=form.parameters is None) for entry in entries]
-    return tuple(call for call in calls if call) if all(calls) else ()
+Scanned = list[tuple[CallDelta, ToolCall | None]]
+"""Deltas, each with the call that it completes."""
 
 
-def calls_before_last(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
-    """The calls in `text` before the last one, which is cut off. Some forms have all calls between two markers."""
-    marker, skipped = form.before_name.strip(), 0
-    if not marker:
-        marker, skipped = form.after_arguments + form.between, len(form.after_arguments)
-    last = len(text)
-    for _ in range(_MOST_NESTED):
-        last = text.rfind(marker, 0, last)
-        if last <= 0:
-            break
-        before = text[: last + skipped].rstrip().removesuffix(form.between.strip())
-        if calls := parse_calls(form, before + form.closing.removesuffix(form.end), tools):
-            return calls
-    return ()
+class CallScanner:
+    """Reads one block of calls, from its start marker on."""
 
+    def __init__(self, form: CallFormat, tools: Definitions) -> None:
+        self._form = form
+        self._schemas = {tool["function"]["name"]: Schema(tool["function"].get("parameters")) for tool in tools}
+        self._cursor = Cursor()
+        self._reading = self._block()
+        self._out: Scanned = []
+        self._name = ""
+        self._arguments: list[str] = []
+        self._sent = 0
+        """Entries of `_arguments` that are in deltas."""
+        self._is_marked = False
+        """The block begins with a marker. Otherwise it is a call only if it names a known function."""
+        self.outcome: Literal["", "calls", "no call", "broken"] = ""
+        """Empty while the block lasts. `no call` and `broken`: its rest is malformed, before or after a first delta."""
+        self.calls_length = 0
+        """Characters that belong to complete calls."""
 
-def is_cut(form: CallFormat, text: str) -> bool:
-    """Whether `text` ends inside a value, so that the marker after it belongs to the value."""
-    if form.parameters is not None:
-        end = form.parameters.after_value.strip()
-        return bool(end) and "{name}" not in end and text.count(form.parameters.before_name) > text.count(end)
-    whole = f"{form.start}{text}{form.end}" if form.is_first else text.strip()
-    try:
-        json.loads(whole)
-    except json.JSONDecodeError as error:
-        return error.msg.startswith("Unterminated string") or (form.is_first and error.pos >= len(whole))
-    except RecursionError:
-        pass
-    return False
+    @property
+    def length(self) -> int:
+        """Characters that belong to the block, once it has an outcome."""
+        return self._cursor.position
+
+    def push(self, text: str) -> Scanned:
+        self._cursor.add(text)
+        next(self._reading, None)
+        if len(self._arguments) > self._sent:
+            self._send("")
+        out, self._out = self._out, []
+        return out
+
+    def finish(self, *, is_complete: bool) -> Scanned:
+        """`is_complete`: the model ended the text, not a limit."""
+        self._cursor.has_ended, self._cursor.is_complete = True, is_complete
+        return self.push("")
+
+    # --- deltas ---------------------------------------------------------------------------------
+
+    def _begin(self, name: object) -> Schema:
+        """Set the name of the next call. Nothing is sent before its first argument, because prose may mention a tag."""
+        name = name.strip() if isinstance(name, str) else ""
+        if name not in self._schemas:
+            name = name.removeprefix(_NAMESPACE)
+        if name not in self._schemas and not (self._is_marked and re.fullmatch(r"\w\S*", name)):
+            raise Malformed
+        self._name = name
+        return self._schemas.get(name) or Schema()
+
+    def _write(self, text: str) -> None:
+        if text:
+            self._arguments.append(text if self._arguments else f"{{{text}")
+
+    def _write_whole(self, arguments: object) -> None:
+        if (text := arguments_text(arguments)) is None:
+            raise Malformed
+        self._write(text[1:-1])
+
+    def _send(self, end: Literal["", "complete", "broken"]) -> None:
+        if end == "complete":
+            self._write("}")
+            self.calls_length = self._cursor.position
+        delta = CallDelta("" if self._sent else self._name, "".join(self._arguments[self._sent :]), end)
+        self._out.append((delta, ToolCall(self._name, "".join(self._arguments)) if end == "complete" else None))
+        if end:
+            self._name, self._arguments = "", []
+        self._sent = len(self._arguments)
+
+    # --- markup ---------------------------------------------------------------------------------
+
+    def _block(self) -> Reading[None]:
+        cursor, form = self._cursor, self._form
+        try:
+            self._is_marked = not form.is_first and (yield from cursor.markup(form.start))
+            if form.parser == "pythonic":
+                yield from self._python_calls()
+            elif (yield from cursor.after_space()) in ("{", "["):  # models of other formats also fall back to JSON
+                yield from self._json_calls()
+            else:
+                cursor.position = cursor.position if form.opening else 0
+                yield from self._named_calls()
+        except Malformed:
+            is_broken = bool(self._arguments)
+            if is_broken:
+                self._send("broken")
+                yield from cursor.seek(form.start, form.end) if not form.is_first else cursor.run(re.compile("(?s).*"))
+                yield from cursor.take(form.end)
+            else:
+                cursor.position = self.calls_length
+            self.outcome = "broken" if is_broken else "no call"
+        else:
+            self.outcome, self.calls_length = "calls", cursor.position
+
+    def _is_over(self) -> Reading[bool]:
+        """Whether the model has ended the completion here."""
+        return not (yield from self._cursor.ahead(self._cursor.after_space())) and self._cursor.is_complete
+
+    def _named_calls(self) -> Reading[None]:
+        """Calls whose name stands in markup."""
+        cursor = self._cursor
+        while True:
+            form, schema = yield from self._head()
+            tags = form.parameters
+            if (yield from cursor.ahead(cursor.after_space())) == "{":
+                quote = tags.quote or "" if tags else ""
+                yield from Literals(cursor, quote).members(self._write, schema=schema if tags else None)
+            elif tags and tags.before_name:
+                yield from TaggedArguments(cursor, tags, schema, self._call_ends).members(self._write)
+            if not (yield from self._tail(form)):
+                raise Malformed
+            self._send("complete")
+            if not form.opening or (form.closing and (yield from cursor.markup(form.closing))):
+                return
+
+    def _head(self) -> Reading[tuple[CallFormat, Schema]]:
+        """Consume the markup before the arguments. Returns the variant of the format, and the function's schema."""
+        cursor, start = self._cursor, self._cursor.position
+        # The markup of one variant may begin that of another.
+        forms = sorted((self._form, *self._form.variants), key=lambda form: -len(form.before_name + form.after_name))
+        for form in forms:
+            cursor.position = start
+            before = form.before_name if self._is_marked else form.bare_start or form.before_name
+            if not (yield from cursor.markup(before.removesuffix(_NAMESPACE))):
+                continue
+            yield from cursor.after_space()
+            name, after = (yield from cursor.run(_NAME)).strip(), form.after_name.removesuffix("{")
+            if after.startswith(":{id}"):
+                name, after = re.sub(r":\d+$", "", name), after.removeprefix(":{id}")
+            if (yield from cursor.markup(after)) or (after == ">\n" and name in self._schemas):
+                return form, self._begin(name)
+        raise Malformed
+
+    def _tail(self, form: CallFormat) -> Reading[bool]:
+        """Consume the markup after the arguments, if it follows."""
+        cursor, tail = self._cursor, form.after_arguments.removeprefix("}")
+        has_object = cursor.slice(cursor.position - 1, cursor.position) == "}"
+        if not tail:
+            following = yield from cursor.ahead(cursor.after_space())
+            return has_object and following not in ('"', ",", "}", "\\")  # these follow an unescaped quote
+        if (yield from cursor.markup(tail)):
+            return True
+        inner = tail.removesuffix(form.end)
+        if not (yield from cursor.markup(inner)):
+            return has_object and (yield from self._is_over())
+        if inner and (yield from self._sees_call()):
+            return True
+        if inner and not self._is_marked and (yield from cursor.ahead(cursor.after_space())) not in ("", "<"):
+            return True  # the outer tags are missing on both sides
+        is_closed = inner or has_object or self._arguments or form.parser == "harmony"
+        return bool(is_closed) and (yield from self._is_over())
+
+    def _sees_call(self) -> Reading[bool]:
+        for marker in self._form.starts:
+            if (yield from self._cursor.ahead(self._cursor.markup(marker))):
+                return True
+        return False
+
+    def _call_ends(self) -> Reading[Certainty]:
+        cursor = self._cursor
+        if not (yield from self._tail(self._form)):
+            return "no"
+        yield from cursor.markup(self._form.closing)
+        if (yield from self._sees_call()) or not (yield from cursor.after_space()):
+            return "surely"
+        markers = (*self._form.starts, self._form.end)
+        rest = cursor.slice(cursor.position, cursor.position + max(map(len, markers)))
+        return "surely" if cursor.has_ended and any(marker.startswith(rest) for marker in markers) else "perhaps"
+
+    def _json_calls(self) -> Reading[None]:
+        """Objects with a name and arguments, in a list or one after the other."""
+        cursor, form = self._cursor, self._form
+        end = "" if form.is_first else form.end
+        is_list = yield from cursor.markup("[")
+        while True:
+            yield from self._json_call()
+            has_more = (yield from cursor.markup(",")) or (yield from cursor.markup(";"))
+            following = yield from cursor.ahead(cursor.after_space())
+            if following == "{" or (has_more and not following):
+                self._send("complete")
+                continue
+            is_closed = is_list and (yield from cursor.markup("]"))
+            if not (
+                (yield from cursor.markup(end))
+                or is_closed
+                or (yield from self._sees_call())
+                or (yield from self._is_over())
+            ) or following in ('"', "\\"):
+                raise Malformed
+            self._send("complete")
+            return
+
+    def _json_call(self) -> Reading[None]:
+        cursor, literals = self._cursor, Literals(self._cursor)
+        fields: dict[str, Any] = {}
+        is_keyed = self._form.before_name == '{"'  # Apertus writes {"NAME": ARGUMENTS}
+
+        def field() -> Reading[None]:
+            key = yield from literals.key()
+            is_object = (yield from cursor.after_space()) == "{"
+            if is_object and not fields and self._is_marked and (is_keyed or key in self._schemas):
+                self._begin(key)
+                key = "arguments"
+            key = "name" if key in _NAME_KEYS else "arguments" if key in _ARGUMENT_KEYS else key
+            if key in fields or not (self._is_marked or key in ("name", "arguments", *_ID_KEYS)):
+                raise Malformed
+            if key == "arguments" and self._name and is_object:
+                fields[key] = None
+                yield from literals.members(self._write)
+                return
+            parts: list[str] = []
+            yield from literals.value(parts.append)
+            fields[key] = json.loads("".join(parts))
+            if key == "name":
+                fields.update(fields[key] if is_object else {})  # OpenAI's own form
+                self._begin(fields[key])
+
+        yield from literals.series("{}", field)
+        misplaced = (fields.keys() - {"name", "arguments", *_ID_KEYS}) & self._begin(self._name).properties.keys()
+        if misplaced or not (self._is_marked or "arguments" in fields):
+            raise Malformed
+        self._write_whole(fields.get("arguments"))
+
+    def _python_calls(self) -> Reading[None]:
+        """LFM's calls do not stream: whether a string has escapes is known only at its end."""
+        cursor, parts = self._cursor, list[str]()
+        has_end = yield from cursor.seek(self._form.end, write=parts.append)
+        cursor.position += len(has_end)
+        try:
+            calls = pythonic_calls("".join(parts), None, is_cut_off=not has_end and not cursor.is_complete)
+        except (ValueError, RecursionError, MemoryError):  # Python's parser raises the last two for deep nesting
+            raise Malformed from None
+        if not calls or any(arguments_text(call["arguments"]) is None for call in calls):
+            raise Malformed
+        for call in calls:
+            schema, arguments = self._begin(call["name"]), call["arguments"]
+            for key, value in arguments.items():
+                if isinstance(value, int | float) and schema.member(key).kinds <= {"string", "null"}:
+                    arguments[key] = json.dumps(value)
+            self._write_whole(arguments)
+            self._send("complete")
 
 
 def arguments_text(arguments: Any) -> str | None:
@@ -111,66 +310,19 @@ def arguments_text(arguments: Any) -> str | None:
         return None
     try:
         return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False, allow_nan=False))
-    except (TypeError, ValueError):  # some parsers read any literal of Python, such as `[...]`
+    except (TypeError, ValueError):  # a literal of Python, such as `[...]`
         return None
 
 
-def _restore_texts(entries: Sequence[Any], form: ParameterForm, text: str, tools: Definitions) -> None:
-    """Set the arguments that are declared as strings to exactly what stands in `text`."""
-    before, between, after = (
-        r"\s*".join(map(re.escape, re.findall(r"[^\s>]*>|[^\s>]+", part)))
-        for part in (form.before_name, form.after_name, form.after_value)
-    )
-    first, last = ("\n?" if has_line else "" for has_line in (form.after_name[-1] == "\n", form.after_value[0] == "\n"))
-    written: defaultdict[str, deque[str]] = defaultdict(deque)
-    for key, value in re.findall(rf"{before}([^<>]*?){between}{first}(.*?){last}{after}", text, re.DOTALL):
-        written[key.strip()].append(value)
-    given = [entry["arguments"] for entry in entries if isinstance(entry.get("arguments"), dict)]
-    if sum(map(len, given)) != sum(map(len, written.values())):  # the parser has read another form, or a key twice
-        return
-    known = {tool["function"]["name"]: tool["function"] for tool in tools}
-    for entry in entries:
-        arguments, function = entry.get("arguments"), known.get(str(entry.get("name")), {})
-        for key in arguments if isinstance(arguments, dict) else ():
-            exact = written[key].popleft() if written[key] else None
-            schema = _properties(function).get(key)
-            is_text = isinstance(schema, dict) and schema.get("type") == "string" and "enum" not in schema
-            if not is_text or exact is None:
-                continue
-            required = function["parameters"].get("required")
-            # Models write `null` for an optional argument that they leave out.
-            if arguments[key] is not None or (isinstance(required, list) and key in required):
-                arguments[key] = exact
-
-
-def _call(entry: Any, tools: Definitions, *, has_types: bool) -> ToolCall | None:
-    if not isinstance(entry, dict):
-        return None
-    name = entry.get("name")
-    if not isinstance(name, str) or not name.strip():
-        return None
-    given = next((entry[key] for key in ("arguments", "parameters") if key in entry), None)
-    known = {tool["function"]["name"]: tool["function"] for tool in tools}
-    name = name.strip()
-    if name not in known and name.removeprefix("functions.") in known:
-        name = name.removeprefix("functions.")
-    properties = _properties(known.get(name, {}))
-    if isinstance(given, dict):
-        if set(given) == {"raw"} and "raw" not in properties:  # GLM's parser did not understand the text
-            return None
-        if not has_types:
-            given = {key: _typed(value, properties.get(key)) for key, value in given.items()}
-    text = arguments_text(given)
-    return ToolCall(name, text) if text is not None else None
-
-
-def _properties(function: Mapping[str, Any]) -> Mapping[str, Any]:
-    parameters = function.get("parameters")
-    properties = parameters.get("properties") if isinstance(parameters, dict) else None
-    return properties if isinstance(properties, dict) else {}
-
-
-def _typed(value: Any, schema: Any) -> Any:
-    """`value`, as text if the function declares it so: forms without types leave open whether 5 is a number."""
-    is_text = isinstance(schema, dict) and schema.get("type") == "string"
-    return json.dumps(value) if is_text and isinstance(value, (int, float)) else value
+def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
+    """The calls in `text`, which stands between the markers of `form`. Empty if it is something else."""
+    if form.is_first or not text.lstrip().startswith(form.start):
+        text = f"{form.start}{text}{form.end}"
+    calls: list[ToolCall] = []
+    while text.lstrip().startswith(form.start):
+        scanner = CallScanner(form, tools)
+        calls += [call for _, call in scanner.push(text) + scanner.finish(is_complete=True) if call]
+        if scanner.outcome == "broken" or not scanner.length:
+            return ()
+        text = text[scanner.length :]
+    return tuple(calls)

@@ -9,6 +9,8 @@ import ast
 import json
 import re
 import warnings
+from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -24,10 +26,19 @@ _MOST_ENDS = 64
 """How many places are tried as the end of a value. Each try reads the value again."""
 
 
-def pythonic_calls(text: str, _: Any) -> list[Any]:
-    """The calls in `text`. Raises ValueError if it is something else."""
-    text, position = text.strip().removeprefix("[").removesuffix("]"), 0
+def pythonic_calls(text: str, _: Any, *, is_cut_off: bool = False) -> list[Any]:
+    """The calls in `text`. Raises ValueError if it is something else. `is_cut_off`: only those before the last one."""
+    text = text.strip().removeprefix("[")
+    if not is_cut_off:
+        return list(_calls(text.removesuffix("]")))
     calls: list[Any] = []
+    with suppress(ValueError):
+        calls.extend(_calls(f"{text}x("))  # which completes a name that is cut off, and spoils the last call
+    return calls
+
+
+def _calls(text: str) -> Iterator[Any]:
+    position = 0
     while call := _CALL.match(text, position):
         arguments: dict[str, Any] = {}
         position = call.end()
@@ -35,11 +46,10 @@ def pythonic_calls(text: str, _: Any) -> list[Any]:
             arguments[key[1]], position = _value(text, key.end())
         if (end := _AFTER_CALL.match(text, position)) is None:
             raise ValueError("an argument without a name")
-        calls.append({"name": call[1], "arguments": arguments})
+        yield {"name": call[1], "arguments": arguments}
         position = end.end()
     if position < len(text):
         raise ValueError("no call")
-    return calls
 
 
 def _value(text: str, start: int) -> tuple[Any, int]:
@@ -68,12 +78,14 @@ def _ends_with(text: str, position: int, closer: str) -> bool:
 
 
 def _literal(source: str, is_text: bool) -> Any:
+    if is_text and "\n" in source and not source.startswith(3 * source[0]):
+        raise ValueError("a string with a line break has no escapes")
     try:
         return json.loads(source, strict=False)
     except ValueError:
         pass
     with warnings.catch_warnings(action="ignore"):  # of unknown escapes, such as `\d`
-        tree = ast.parse(source.replace("\n", "\\n") if is_text else source, mode="eval")
+        tree = ast.parse(source, mode="eval")
     value = ast.literal_eval(_JsonNames().visit(tree))
     if is_text and not isinstance(value, str):
         raise ValueError("a string with quotes in it")

@@ -146,7 +146,7 @@ NEWS = [("news", {"a": "</tool_call>"})]
         (f"a\n{GOOD} b", ("a b", "", NEWS)),
         # A call in reasoning counts only if the reasoning never ends.
         (f"<think>hm {GOOD} no</think>b", ("b", f"hm {GOOD} no", [])),
-        (f"<think>hm {GOOD}", ("", f"hm {GOOD}", NEWS)),
+        (f"<think>hm {GOOD}", ("", "hm", NEWS)),
         # What looks like a call and is none stays text.
         ("<tool_call>no call</tool_call> b", ("<tool_call>no call</tool_call> b", "", [])),
         ("a\n<tool_call> b", ("a\n<tool_call> b", "", [])),

@@ -72,6 +72,7 @@ def test_strings_keep_their_whitespace_and_their_type(model: TextModel) -> None:
         ("text='f(\\'a\\', b=1)\\d'", {"text": "f('a', b=1)\\d"}),
         ("a={'b': true, 'c': None}, d=False", {"a": {"b": True, "c": None}, "d": False}),
         ("text='" + "\\'a\\', b=" * 100 + "'", {"text": "'a', b=" * 100}),
+        ("text='a\n\"\\n\"'", {"text": 'a\n"\\n"'}),
         ("", {}),
     ],
 )

@@ -1,0 +1,131 @@
+"""A position in a text that is still being generated. Pure.
+
+Readers are generators. They yield when they need text that has not arrived, and continue where they were. So they read
+like a parser of whole texts, and their result cannot depend on where the tokens end.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable, Generator
+from functools import lru_cache
+from typing import TypeVar
+
+T = TypeVar("T")
+Reading = Generator[None, None, T]
+Write = Callable[[str], object]
+
+_WINDOW_CHARS = 256
+"""Text that is copied for one search. More would slow down values with many escapes or tags."""
+_SPACE, _WORD = re.compile(r"\s*"), re.compile(r"[\w-]*")
+_MARKUP_PART = re.compile(r"""\{id\}|\{type\}|"|<?[^\s<>"{]+>?|\S""")
+
+
+class Malformed(Exception):
+    """The text is not a tool call, or ends inside one."""
+
+
+class Cursor:
+    """Readers look ahead by setting `position` back."""
+
+    def __init__(self) -> None:
+        self._text = io.StringIO(newline="")  # appending to a str would copy it for each token
+        self.length = self.position = 0
+        self.has_ended = False
+        """No more text will come."""
+        self.is_complete = False
+        """The model ended the text, not a limit."""
+
+    def add(self, text: str) -> None:
+        self._text.seek(self.length)
+        self.length += self._text.write(text)
+
+    def slice(self, start: int, end: int) -> str:
+        self._text.seek(start)
+        return self._text.read(end - start)
+
+    def peek(self, count: int = 1) -> Reading[str]:
+        """The next characters; fewer at the end."""
+        while self.position + count > self.length and not self.has_ended:
+            yield
+        return self.slice(self.position, self.position + count)
+
+    def run(self, characters: re.Pattern[str], write: Write | None = None) -> Reading[str]:
+        """Consume a pattern of the form `[…]*`. `write` gets the text as it arrives."""
+        start = self.position
+        while (yield from self.peek()):
+            window = self.slice(self.position, self.position + _WINDOW_CHARS)
+            found = characters.match(window)
+            assert found is not None
+            self.position += found.end()
+            if write:
+                write(found[0])
+            if found.end() < len(window):
+                break
+        return self.slice(start, self.position)
+
+    def after_space(self) -> Reading[str]:
+        """Consume whitespace, and peek at the next character."""
+        yield from self.run(_SPACE)
+        return (yield from self.peek())
+
+    def sees(self, text: str) -> Reading[bool]:
+        """Whether exactly `text` follows."""
+        while (seen := self.slice(self.position, self.position + len(text))) != text:
+            if self.has_ended or not text.startswith(seen):
+                return False
+            yield
+        return True
+
+    def take(self, text: str) -> Reading[bool]:
+        """Consume exactly `text`, if it follows."""
+        if found := (yield from self.sees(text)):
+            self.position += len(text)
+        return found
+
+    def markup(self, text: str) -> Reading[bool]:
+        """Consume a field of `CallFormat`, if it follows. Whitespace and the quotes of attributes may differ."""
+        start = self.position
+        for part in _parts(text):
+            following = yield from self.after_space()
+            if part in ("{id}", "{type}"):
+                yield from self.run(_WORD)
+            elif part == '"':
+                self.position += following in ('"', "'")
+            elif not (yield from self.take(part)):
+                self.position = start
+                return False
+        return True
+
+    def expect(self, text: str) -> Reading[None]:
+        """As `markup`, but raises Malformed if something else follows."""
+        if not (yield from self.markup(text)):
+            raise Malformed
+
+    def ahead(self, reading: Reading[T]) -> Reading[T]:
+        """The result of a reader, without consuming anything."""
+        start = self.position
+        result = yield from reading
+        self.position = start
+        return result
+
+    def seek(self, *markers: str, write: Write | None = None) -> Reading[str]:
+        """Consume the text before the first of `markers`, and return that marker; an empty one at the end."""
+        markers = tuple(filter(None, markers))
+        others = re.compile(f"[^{re.escape(''.join(marker[0] for marker in markers))}]*")
+        while True:
+            yield from self.run(others, write)
+            for marker in markers:
+                if (yield from self.sees(marker)):
+                    return marker
+            if not (character := (yield from self.peek())):
+                return ""
+            self.position += 1
+            if write:
+                write(character)
+
+
+@lru_cache(maxsize=512)
+def _parts(markup: str) -> list[str]:
+    return _MARKUP_PART.findall(markup)

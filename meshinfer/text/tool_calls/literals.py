@@ -1,0 +1,158 @@
+"""Converts the values in a tool call to JSON while they are generated. Pure.
+
+Besides JSON it reads what models write in its place: Python's quotes and constants, line breaks in strings, trailing
+commas, and Gemma's keys without quotes and strings between special tokens. The output is formatted as by `json.dumps`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+
+from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading, Write
+from meshinfer.text.tool_calls.schemas import Schema
+
+MOST_NESTED = 64
+"""Deeper values are malformed. Each level takes four frames of the stack."""
+
+_CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
+_SCALAR, _KEY = re.compile(r"[\w.+-]*"), re.compile(r'[^{}\[\],:"<]*')
+_ESCAPES = dict(zip("\"'\\/bfnrt", "\"'\\/\b\f\n\r\t", strict=True))
+_HEX_DIGITS = {'"': {"u": 4}, "'": {"u": 4, "x": 2, "U": 8}}
+"""The numeric escapes of JSON and of Python."""
+
+
+def as_json(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def in_string(write: Write) -> Write:
+    """Escapes the pieces of a JSON string for `write`."""
+    return lambda text: write(as_json(text)[1:-1])
+
+
+def scalar(text: str) -> bool | int | float | None:
+    """A number or a constant. Raises Malformed for other text."""
+    if text.lower() in _CONSTANTS:
+        return _CONSTANTS[text.lower()]
+    if _NUMBER.fullmatch(text):
+        with suppress(ValueError):
+            return int(text)
+        if math.isfinite(number := float(text)):
+            return number
+    raise Malformed
+
+
+def whole_literal(text: str) -> str:
+    """The JSON for a text that is one value. Raises Malformed for other text."""
+    cursor, out = Cursor(), list[str]()
+    cursor.add(text.strip())
+    cursor.has_ended = True
+    next(Literals(cursor).value(out.append), None)
+    if cursor.position < cursor.length:
+        raise Malformed
+    return "".join(out)
+
+
+class Literals:
+    """Reads values at a cursor. `quote`: the special token around strings, in a format that has one."""
+
+    def __init__(self, cursor: Cursor, quote: str = "") -> None:
+        self._cursor, self._quote = cursor, quote
+
+    def value(self, write: Write, depth: int = 0, schema: Schema | None = None) -> Reading[None]:
+        """Read any value. With a `schema` that allows only strings, a number is one whose quotes are missing."""
+        first = yield from self._cursor.after_space()
+        if depth > MOST_NESTED:
+            raise Malformed
+        if first == "{":
+            write("{")
+            yield from self.members(write, depth)
+            write("}")
+        elif first == "[":
+            write("[")
+            yield from self.series("[]", lambda: self.value(write, depth + 1), write)
+            write("]")
+        elif quote := (yield from self._opening_quote()):
+            write('"')
+            yield from self._string(quote, in_string(write))
+            write('"')
+        else:
+            word = yield from self._cursor.run(_SCALAR)
+            value = scalar(word)
+            write(as_json(word if schema and schema.kinds <= {"string", "null"} and value is not None else value))
+
+    def members(self, write: Write, depth: int = 0, schema: Schema | None = None) -> Reading[None]:
+        """Read an object, and write it without its braces."""
+
+        def member() -> Reading[None]:
+            key = yield from self.key()
+            write(f"{as_json(key)}: ")
+            yield from self.value(write, depth + 1, schema and schema.member(key))
+
+        return self.series("{}", member, write)
+
+    def series(self, brackets: str, entry: Callable[[], Reading[None]], write: Write | None = None) -> Reading[None]:
+        """Read the entries between two brackets. `write` gets the commas."""
+        yield from self._cursor.expect(brackets[0])
+        for index in count():
+            has_comma = index and (yield from self._cursor.markup(","))
+            if (yield from self._cursor.markup(brackets[1])):
+                return
+            if index and not has_comma:
+                raise Malformed
+            if index and write:
+                write(", ")
+            yield from entry()
+
+    def key(self) -> Reading[str]:
+        """Read a member's key and its colon."""
+        parts: list[str] = []
+        yield from self._cursor.after_space()
+        if quote := (yield from self._opening_quote()):
+            yield from self._string(quote, parts.append)
+        else:
+            parts.append((yield from self._cursor.run(_KEY)).strip())
+        yield from self._cursor.expect(":")
+        return "".join(parts)
+
+    def _opening_quote(self) -> Reading[str]:
+        for quote in (self._quote, '"', "'"):
+            if quote and (yield from self._cursor.take(quote)):
+                return quote
+        return ""
+
+    def _string(self, quote: str, write: Write) -> Reading[None]:
+        escape = "" if quote == self._quote else "\\"
+        while marker := (yield from self._cursor.seek(quote, escape, write=write)):
+            if marker == quote:
+                self._cursor.position += len(quote)
+                return
+            text = yield from self._escape(quote)
+            if "\ud800" <= text <= "\udbff" and (yield from self._cursor.sees("\\u")):
+                text += yield from self._escape(quote)
+            write(without_lone_surrogates(text))
+        raise Malformed
+
+    def _escape(self, quote: str) -> Reading[str]:
+        cursor = self._cursor
+        cursor.position += 1
+        letter = yield from cursor.peek()
+        if letter in _ESCAPES:
+            cursor.position += 1
+            return _ESCAPES[letter]
+        if length := _HEX_DIGITS[quote].get(letter):
+            digits = (yield from cursor.peek(1 + length))[1:]
+            if re.fullmatch(f"[0-9a-fA-F]{{{length}}}", digits) and int(digits, 16) <= sys.maxunicode:
+                cursor.position += 1 + length
+                return chr(int(digits, 16))
+        if quote == '"':  # a model that writes "C:\dir" also means a backslash in "C:\new"
+            raise Malformed
+        return "\\"

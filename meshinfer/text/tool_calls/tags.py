@@ -1,0 +1,213 @@
+"""Converts arguments in XML-like tags to JSON while they are generated. Pure.
+
+    <parameter=path>
+    a.xml
+    </parameter>
+
+These formats escape nothing, and most do not mark strings. The schema decides a value's type (`_typed`). Its end is
+decided by what follows a closing tag:
+
+| after the closing tag                                     | the value …                             |
+|-----------------------------------------------------------|-----------------------------------------|
+| the next parameter                                        | ends                                    |
+| the call's end, then another call or the completion's end | ends                                    |
+| the call's end, then other text                           | ends, unless a later tag ends it surely |
+| any of these, but the value has opened such a tag itself  | ends, unless a later tag ends it surely |
+| anything else                                             | goes on                                 |
+
+Text after an uncertain end is held back until the end is known.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Literal
+
+from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading, Write
+from meshinfer.text.tool_calls.formats import ParameterForm
+from meshinfer.text.tool_calls.literals import MOST_NESTED, Literals, as_json, in_string, scalar, whole_literal
+from meshinfer.text.tool_calls.schemas import ALL_KINDS, Schema, kind_of
+
+Certainty = Literal["no", "perhaps", "surely"]
+
+_KEY = re.compile(r"""[^<>"'\n]*""")
+_BRACKETS = {"[": "array", "{": "object"}
+_SCALAR_CHARS = 32
+"""A longer value that may be a string is one, and streams."""
+_TEXT = Schema({"type": "string"})
+_NO_TEXT = Schema({"type": sorted(ALL_KINDS - {"string"})})
+
+
+class TaggedArguments:
+    """Reads the arguments of one call. `call_ends` looks ahead for the end of the call."""
+
+    def __init__(
+        self, cursor: Cursor, form: ParameterForm, schema: Schema, call_ends: Callable[[], Reading[Certainty]]
+    ) -> None:
+        self._cursor, self._form, self._schema, self._call_ends = cursor, form, schema, call_ends
+
+    def members(self, write: Write) -> Reading[None]:
+        """Read all parameters, and write them as an object without its braces."""
+        if self._form.nesting == "elements":
+            yield from self._elements(self._schema, write, 0, has_keys=True)
+            return
+        cursor, seen = self._cursor, dict[str, str]()
+        while head := (yield from self._head()):
+            key, marked = head
+            start, is_new = cursor.position, key not in seen
+            if is_new:
+                write(f"{', ' if seen else ''}{as_json(key)}: ")
+                seen[key] = ""
+            yield from self._value(key, marked, seen, write if is_new else lambda _: None)
+            text = cursor.slice(start, cursor.position)
+            if not is_new and text != seen[key]:
+                raise Malformed
+            seen[key] = text
+
+    def _head(self) -> Reading[tuple[str, Schema | None] | None]:
+        """Consume a parameter's opening tags. Returns its key, and its type if they state one."""
+        cursor, form, start = self._cursor, self._form, self._cursor.position
+        if (yield from cursor.markup(form.before_name)) and (yield from cursor.peek()) != "/":
+            key = (yield from cursor.run(_KEY)).strip()
+            endings = [(form.after_name, None), (form.after_name.replace("><", ">\\n<"), None)]  # a habit of GLM
+            if form.after_text_name:
+                endings = [(form.after_text_name, _TEXT), (form.after_name, _NO_TEXT), ('">', None)]
+            for ending, marked in endings:
+                if (yield from cursor.markup(ending)):
+                    return key, marked
+            if form.after_name == ">\n" and key in self._schema.properties:  # Qwen may leave out the bracket
+                return key, None
+        cursor.position = start
+        return None
+
+    def _value(self, key: str, marked: Schema | None, seen: Collection[str], write: Write) -> Reading[None]:
+        cursor, form = self._cursor, self._form
+        schema, closer = marked or self._schema.member(key), form.after_value.strip()
+        if "string" not in schema.kinds and (yield from cursor.ahead(cursor.after_space())) in _BRACKETS:
+            yield from Literals(cursor).value(write)
+            yield from cursor.expect(closer)
+            return
+        if form.has_cdata and (yield from cursor.markup("<![CDATA[")):
+            closer = f"]]>{closer}"
+        is_on_own_line = form.after_name.endswith("\n") and (yield from cursor.take("\n"))
+        is_optional = not marked and not self._schema.requires(key)
+        value = _Value(schema, write, is_python=form.python_constants, is_optional=is_optional)
+        yield from self._text(closer, seen, value.add, is_on_own_line=is_on_own_line)
+        value.close()
+
+    def _text(self, closer: str, seen: Collection[str], write: Write, *, is_on_own_line: bool) -> Reading[None]:
+        """Read a value up to the closing tag that ends it."""
+        cursor, form = self._cursor, self._form
+        opener = "<![CDATA[" if closer.startswith("]]>") else form.opening_tag
+        with_line = f"\n{closer}" if form.after_value.startswith("\n") else ""
+        depth, held = 0, list[str]()
+        uncertain: int | None = None
+        out = write
+        while marker := (yield from cursor.seek(with_line, closer, opener, write=out)):
+            cursor.position += len(marker)
+            if marker == opener:
+                depth += 1
+            else:
+                is_regular = not depth and (marker == with_line or not is_on_own_line)
+                ends = yield from cursor.ahead(self._ends_value(seen, is_regular=is_regular))
+                if ends == "surely" and not depth:
+                    write("".join(held))
+                    return
+                if ends != "no" and uncertain is None:
+                    uncertain, out = cursor.position, held.append
+                depth = max(0, depth - 1)
+            out(marker)
+        if uncertain is None or not cursor.is_complete:
+            raise Malformed
+        cursor.position = uncertain
+
+    def _ends_value(self, seen: Collection[str], *, is_regular: bool) -> Reading[Certainty]:
+        """Whether the closing tag before the cursor ends a value. `is_regular`: it stands as the format writes it."""
+        cursor, form, declared = self._cursor, self._form, self._schema.properties
+        is_regular = is_regular and (
+            (yield from cursor.sees(f"\n{form.before_name}")) or (yield from cursor.sees(form.before_name))
+        )
+        if head := (yield from self._head()):
+            is_expected = head[0] not in seen and (head[0] in declared or not declared)
+            return "surely" if is_expected or is_regular else "no"  # models also invent parameters
+        return (yield from self._call_ends())
+
+    def _elements(self, schema: Schema, write: Write, depth: int, *, has_keys: bool) -> Reading[None]:
+        """Read MiniMax M3's nested elements. A token precedes each tag, so a value cannot contain one."""
+        cursor, form, index = self._cursor, self._form, 0
+        if depth > MOST_NESTED:
+            raise Malformed
+        while head := (yield from self._head()):
+            key = head[0]
+            write((", " if index else "") + (f"{as_json(key)}: " if has_keys else ""))
+            own = schema.member(key) if has_keys else schema.item(index)
+            if child := (yield from cursor.ahead(self._head())):
+                is_array = child[0] == "item" and ("array" in own.kinds or "object" not in own.kinds)
+                write("[" if is_array else "{")
+                yield from self._elements(own, write, depth + 1, has_keys=not is_array)
+                write("]" if is_array else "}")
+            else:
+                value = _Value(own, write)
+                yield from cursor.seek(form.before_name, write=value.add)
+                value.close()
+            yield from cursor.expect(form.for_value(key, is_text=False).after_value)
+            index += 1
+
+
+class _Value:
+    """Writes a value without quotes as JSON. Holds it back until it is known to be a string."""
+
+    def __init__(self, schema: Schema, write: Write, *, is_python: bool = False, is_optional: bool = False) -> None:
+        self._schema, self._write, self._is_python, self._is_optional = schema, write, is_python, is_optional
+        self._held: list[str] = []
+        self._length = 0
+        self._streams = False
+
+    def add(self, text: str) -> None:
+        if text and not self._streams:
+            self._held.append(text)
+            self._length += len(text)
+            if self._is_string():
+                self._streams, text = True, "".join(self._held)
+                self._write('"')
+        if self._streams:
+            in_string(self._write)(text)
+
+    def close(self) -> None:
+        self._write('"' if self._streams else self._typed("".join(self._held)))
+
+    def _is_string(self) -> bool:
+        kinds = self._schema.kinds
+        longest = len("null") if kinds <= {"string", "null"} else _SCALAR_CHARS
+        return self._schema.texts is None and self._length > longest and _BRACKETS.get(self._held[0][0]) not in kinds
+
+    def _typed(self, text: str) -> str:
+        """The JSON for a whole value. One that fits no type stays a string, so the client can name the error to the model."""
+        kinds, texts, bare = self._schema.kinds, self._schema.texts, text.strip()
+        if texts and (text in texts or bare in texts):
+            return as_json(text if text in texts else bare)
+        if text == "null" and self._is_optional:  # models write this for an argument that they leave out
+            return text
+        if texts is None:
+            return self._unless_string(text)
+        if not bare:
+            empty = {"array": "[]", "object": "{}", "null": "null"}
+            return next((each for kind, each in empty.items() if kind in kinds), as_json(text))
+        with suppress(Malformed):
+            value = json.loads(whole_literal(bare))
+            is_whole = isinstance(value, float) and value.is_integer() and "number" not in kinds
+            return as_json(int(value) if is_whole else value)
+        return as_json(text)
+
+    def _unless_string(self, text: str) -> str:
+        """Where any string is allowed, another type counts only as the format writes it: `5`, but not `05` or `1.10`."""
+        with suppress(Malformed):
+            if _BRACKETS.get(text[:1]) in self._schema.kinds and text == text.rstrip():
+                return whole_literal(text)
+            value = scalar(text)
+            if kind_of(value) in self._schema.kinds and text in (as_json(value), self._is_python and repr(value)):
+                return as_json(value)
+        return as_json(text)
