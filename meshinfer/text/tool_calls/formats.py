@@ -84,13 +84,13 @@ class CallFormat:
 
     @property
     def bare_start(self) -> str:
-        """The tag with which a call begins if the model leaves out `start`; empty if it has none of its own."""
+        """How a call begins if the model leaves out `start`; empty if that cannot be recognised."""
         inner = self.before_name.removeprefix(self.start).lstrip().partition("{id}")[0]
-        return inner if "<" in inner else ""
+        return inner if "<" in inner or self.parser == "json_tools" else ""
 
     @property
     def starts(self) -> tuple[str, ...]:
-        return tuple(filter(None, (self.start, self.bare_start)))
+        return tuple(filter(None, (self.start, self.bare_start.removesuffix('"'))))
 
     def in_order(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Arguments, or their schemas, in the order in which the model writes them."""

@@ -69,6 +69,8 @@ class CallScanner:
         """Entries of `_arguments` that are in deltas."""
         self._is_marked = False
         """The block begins with a marker. Otherwise it is a call only if it names a known function."""
+        self._needs_end = False
+        """Only its end marker can show that the block is a call and not a response in JSON, so it does not stream."""
         self.outcome: Literal["", "calls", "no call", "broken"] = ""
         """Empty while the block lasts. `no call` and `broken`: its rest is malformed, before or after a first delta."""
         self.calls_length = 0
@@ -82,7 +84,7 @@ class CallScanner:
     def push(self, text: str) -> Scanned:
         self._cursor.add(text)
         next(self._reading, None)
-        if len(self._arguments) > self._sent:
+        if len(self._arguments) > self._sent and not self._needs_end:
             self._send("")
         out, self._out = self._out, []
         return out
@@ -137,7 +139,7 @@ class CallScanner:
                 cursor.position = cursor.position if form.opening else 0
                 yield from self._named_calls()
         except Malformed:
-            is_broken = bool(self._arguments)
+            is_broken = bool(self._arguments) and not self._needs_end
             if is_broken:
                 self._send("broken")
                 yield from cursor.seek(form.start, form.end) if not form.is_first else cursor.run(re.compile("(?s).*"))
@@ -162,7 +164,7 @@ class CallScanner:
                 quote = tags.quote or "" if tags else ""
                 yield from Literals(cursor, quote).members(self._write, schema=schema if tags else None)
             elif tags and tags.before_name:
-                yield from TaggedArguments(cursor, tags, schema, self._call_ends).members(self._write)
+                yield from TaggedArguments(cursor, form, schema, self._call_ends).members(self._write)
             if not (yield from self._tail(form)):
                 raise Malformed
             self._send("complete")
@@ -227,9 +229,12 @@ class CallScanner:
         """Objects with a name and arguments, in a list or one after the other."""
         cursor, form = self._cursor, self._form
         end = "" if form.is_first else form.end
+        self._needs_end = not self._is_marked and not form.is_first
         is_list = yield from cursor.markup("[")
         while True:
             yield from self._json_call()
+            if self._needs_end:
+                yield from cursor.ahead(cursor.expect(end))
             has_more = (yield from cursor.markup(",")) or (yield from cursor.markup(";"))
             following = yield from cursor.ahead(cursor.after_space())
             if following == "{" or (has_more and not following):

@@ -12,7 +12,14 @@ from itertools import islice, product
 from typing import Any
 from urllib.parse import unquote
 
-_KINDS = {str: "string", int: "integer", float: "number", bool: "boolean", list: "array", dict: "object"}
+_KINDS: Mapping[type, str] = {
+    str: "string",
+    int: "integer",
+    float: "number",
+    bool: "boolean",
+    list: "array",
+    dict: "object",
+}
 ALL_KINDS = frozenset({*_KINDS.values(), "null"})
 _ALIASES = {**{kind.__name__: name for kind, name in _KINDS.items()}, "text": "string", "double": "number"}
 """Type names in hand-written schemas."""

@@ -7,13 +7,13 @@
 These formats escape nothing, and most do not mark strings. The schema decides a value's type (`_typed`). Its end is
 decided by what follows a closing tag:
 
-| after the closing tag                                     | the value …                             |
-|-----------------------------------------------------------|-----------------------------------------|
-| the next parameter                                        | ends                                    |
-| the call's end, then another call or the completion's end | ends                                    |
-| the call's end, then other text                           | ends, unless a later tag ends it surely |
-| any of these, but the value has opened such a tag itself  | ends, unless a later tag ends it surely |
-| anything else                                             | goes on                                 |
+| after the closing tag                                     | the value …                              |
+|-----------------------------------------------------------|------------------------------------------|
+| the next parameter                                        | ends                                     |
+| the call's end, then another call or the completion's end | ends                                     |
+| the call's end, then other text                           | ends, unless it ends again before a call |
+| any of these, but the value has opened such a tag itself  | ends, unless a later tag ends it surely  |
+| anything else                                             | goes on                                  |
 
 Text after an uncertain end is held back until the end is known.
 """
@@ -27,7 +27,7 @@ from contextlib import suppress
 from typing import Literal
 
 from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading, Write
-from meshinfer.text.tool_calls.formats import ParameterForm
+from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.literals import MOST_NESTED, Literals, as_json, in_string, scalar, whole_literal
 from meshinfer.text.tool_calls.schemas import ALL_KINDS, Schema, kind_of
 
@@ -45,9 +45,13 @@ class TaggedArguments:
     """Reads the arguments of one call. `call_ends` looks ahead for the end of the call."""
 
     def __init__(
-        self, cursor: Cursor, form: ParameterForm, schema: Schema, call_ends: Callable[[], Reading[Certainty]]
+        self, cursor: Cursor, form: CallFormat, schema: Schema, call_ends: Callable[[], Reading[Certainty]]
     ) -> None:
-        self._cursor, self._form, self._schema, self._call_ends = cursor, form, schema, call_ends
+        assert form.parameters is not None
+        self._between_calls = form.after_arguments + form.between + form.before_name
+        self._cursor, self._form, self._schema, self._call_ends = cursor, form.parameters, schema, call_ends
+        self._unbalanced: list[str] = []
+        """Values that open a tag and do not close it."""
 
     def members(self, write: Write) -> Reading[None]:
         """Read all parameters, and write them as an object without its braces."""
@@ -66,6 +70,11 @@ class TaggedArguments:
             if not is_new and text != seen[key]:
                 raise Malformed
             seen[key] = text
+        # A value that lacks its own closing tag has swallowed the next parameter or call.
+        form, missing = self._form, self._schema.properties.keys() - seen.keys()
+        signs = [*(f"\n{form.before_name}{key}{form.after_name[0]}" for key in missing), self._between_calls]
+        if any(sign in text for sign in signs for text in self._unbalanced):
+            raise Malformed
 
     def _head(self) -> Reading[tuple[str, Schema | None] | None]:
         """Consume a parameter's opening tags. Returns its key, and its type if they state one."""
@@ -103,12 +112,14 @@ class TaggedArguments:
         cursor, form = self._cursor, self._form
         opener = "<![CDATA[" if closer.startswith("]]>") else form.opening_tag
         with_line = f"\n{closer}" if form.after_value.startswith("\n") else ""
-        depth, held = 0, list[str]()
+        start, depth, held = cursor.position, 0, list[str]()
         uncertain: int | None = None
-        out = write
+        out, is_balanced = write, False
         while marker := (yield from cursor.seek(with_line, closer, opener, write=out)):
             cursor.position += len(marker)
             if marker == opener:
+                if is_balanced:  # the text was a remark between two calls
+                    break
                 depth += 1
             else:
                 is_regular = not depth and (marker == with_line or not is_on_own_line)
@@ -117,12 +128,14 @@ class TaggedArguments:
                     write("".join(held))
                     return
                 if ends != "no" and uncertain is None:
-                    uncertain, out = cursor.position, held.append
+                    uncertain, out, is_balanced = cursor.position, held.append, not depth
                 depth = max(0, depth - 1)
             out(marker)
-        if uncertain is None or not cursor.is_complete:
+        if uncertain is None or not (marker or cursor.is_complete):
             raise Malformed
-        cursor.position = uncertain
+        cursor.position, text = uncertain, cursor.slice(start, uncertain)
+        if text.count(opener) >= text.count(closer):
+            self._unbalanced.append(text)
 
     def _ends_value(self, seen: Collection[str], *, is_regular: bool) -> Reading[Certainty]:
         """Whether the closing tag before the cursor ends a value. `is_regular`: it stands as the format writes it."""
