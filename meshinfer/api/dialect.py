@@ -100,6 +100,8 @@ class GenerationInput:
     """Texts across which DRY sees no repetition."""
     is_raw: bool = False
     """Continue the contents of `messages` without a chat template. Unlike `prompts`, they may have images."""
+    streams_calls: bool = False
+    """The protocol has deltas for tool calls (`call_stream`). Also set without a stream, so that both responses agree."""
 
     @property
     def answers(self) -> int:
@@ -139,8 +141,9 @@ class Timing:
     """None without speculative decoding."""
 
 
-AnswerEnd = FinishReason | Literal["tool_calls"]
-"""Why a completion ended. `tool_calls`: it calls tools, and the client sends their results."""
+AnswerEnd = FinishReason | Literal["tool_calls", "malformed_call"]
+"""Why a completion ended. `tool_calls`: it calls tools, and the client sends their results.
+`malformed_call`, only with `streams_calls`: a protocol that cannot express it reports its token limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
+from meshinfer.api.call_stream import until_broken_call
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
@@ -307,6 +308,7 @@ class Generation:
             parallel_calls=tools is None or tools.parallel,
             stop_token_ids=request.stop_token_ids,
             continues=bool(self.ask.prompts),
+            streams_calls=self.ask.streams_calls,
         )
         self._answers.append(answer)
         started_at = loaded_at = trio.current_time()
@@ -342,11 +344,14 @@ class Generation:
                     if echo:
                         await report.send(TextPiece(index, TextDelta(echo)))
                         echo = ""
+                    delta, has_broken_call = until_broken_call(delta)
                     if delta:
                         await report.send(TextPiece(index, delta))
-                    if isinstance(event, Finished) or answer.is_over:
-                        reason = _end_of(answer, event)
+                    if isinstance(event, Finished) or answer.is_over or has_broken_call:
+                        reason = _end_of(answer, event, has_broken_call=has_broken_call)
                         break
+            if reason == "malformed_call":
+                log.warning("%s wrote a malformed tool call, which ends its response", request.model_id)
             # After the session has ended, so that its memory is free before the client sends its next request.
             ended_at = trio.current_time()
             times = loaded_at, first_token_at or ended_at, ended_at
@@ -395,9 +400,11 @@ class InFlight:
             del self._by_id[request_id]
 
 
-def _end_of(answer: TextAnswer, last: Generated | Finished) -> AnswerEnd:
+def _end_of(answer: TextAnswer, last: Generated | Finished, *, has_broken_call: bool) -> AnswerEnd:
     if answer.stop is None and isinstance(last, Finished) and last.reason == "length":
         return "length"
+    if has_broken_call:
+        return "malformed_call"
     return "tool_calls" if answer.calls else "stop"
 
 

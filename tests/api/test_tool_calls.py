@@ -46,13 +46,14 @@ async def test_calls_are_parsed(tmp_path: Path, stream: bool):
     assert len({call.id for call in message.tool_calls}) == 2
 
 
-async def test_each_call_of_a_stream_is_one_numbered_delta(tmp_path: Path):
+async def test_only_the_first_delta_of_a_call_has_its_name(tmp_path: Path):
     async with _server(tmp_path, CALL * 2) as server:
         chunks = await server.openai(
             lambda client: list(client.chat.completions.create(**ASK, tools=TOOLS, stream=True))
         )
     calls = [call for chunk in chunks for call in chunk.choices[0].delta.tool_calls or ()]
-    assert [(call.index, call.function.name) for call in calls if call.function] == [(0, "add"), (1, "add")]
+    named = [(call.index, call.function.name) for call in calls if call.function and (call.id or call.function.name)]
+    assert named == [(0, "add"), (1, "add")]
     assert [chunk.choices[0].finish_reason for chunk in chunks][-1] == "tool_calls"
 
 

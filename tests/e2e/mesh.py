@@ -130,14 +130,14 @@ class LocalMesh:
 
 
 class RunningAnswer:
-    """A streamed answer, read in a separate thread."""
+    """A streamed answer, read in a separate thread. Its text includes the arguments of tool calls."""
 
-    def __init__(self, url: str, prompt: str, tokens: int) -> None:
+    def __init__(self, url: str, prompt: str, tokens: int, **fields: Any) -> None:
         self.started, self.text, self.ids, self.error = threading.Event(), "", set[str](), ""
-        self._thread = threading.Thread(target=self._read, args=(url, prompt, tokens))
+        self._thread = threading.Thread(target=self._read, args=(url, prompt, tokens, fields))
         self._thread.start()
 
-    def _read(self, url: str, prompt: str, tokens: int) -> None:
+    def _read(self, url: str, prompt: str, tokens: int, fields: dict[str, Any]) -> None:
         try:
             for chunk in client(url).chat.completions.create(
                 model=MODEL,
@@ -145,9 +145,12 @@ class RunningAnswer:
                 temperature=0,
                 stream=True,
                 max_tokens=tokens,
+                extra_body=fields,
             ):
                 self.ids.add(chunk.id)
-                self.text += chunk.choices[0].delta.content or ""
+                delta = chunk.choices[0].delta
+                self.text += delta.content or ""
+                self.text += "".join(call.function.arguments or "" for call in delta.tool_calls or () if call.function)
                 if len(self.text) > 20:
                     self.started.set()
         except Exception as error:  # noqa: BLE001 - passed to the test, which fails

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -98,6 +99,24 @@ def test_answer_survives_a_killed_node_and_the_node_returns(mesh: LocalMesh, sto
     assert mesh.start(victim).started["node_id"] == before
     mesh.wait_settled()
     mesh.delete_all(origin)
+
+
+def test_arguments_of_a_call_stream_across_a_killed_runner(mesh: LocalMesh) -> None:
+    text = " ".join(map(str, range(20)))
+    properties = {"text": {"type": "string", "enum": [text]}}
+    schema = {"type": "object", "properties": properties, "required": ["text"], "additionalProperties": False}
+    tools = [{"type": "function", "function": {"name": "write", "parameters": schema}}]
+    ask(mesh.url("alpha"), FRANCE, 1)
+    before = instances(mesh.url("alpha"))[0]
+    sampler = mesh.runners(mesh.names_by_id()[before["seats"][-1]["node_id"]])[0]
+    running_answer = RunningAnswer(
+        mesh.url("alpha"), "Count.", 150, tools=tools, tool_choice="required", parallel_tool_calls=False
+    )
+    assert running_answer.started.wait(120)
+    killed_by_hand(sampler["pid"])
+    assert text not in running_answer.text
+    assert json.loads(running_answer.answer()) == {"text": text}
+    assert instances(mesh.url("alpha"))[0]["epoch"] > before["epoch"]
 
 
 def killed_by_hand(pid: int) -> None:

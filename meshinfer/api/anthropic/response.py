@@ -3,6 +3,8 @@
 A message consists of thinking, text and tool call blocks. In a stream, one block is open at a time:
 
     message_start, content_block_start, content_block_delta …, content_block_stop, …, message_delta, message_stop
+
+The block of a broken call gets no `content_block_stop`, because clients run a call at that event.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from meshinfer.api.anthropic.conversation import SIGNATURE, signature_with
+from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import AnswerEnd, Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import anthropic_body
 from meshinfer.api.request_fields import parsed_arguments
@@ -17,6 +20,7 @@ from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import ToolCall
 from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.parser import CallDelta
 from meshinfer.wire.requests import Waiting
 
 PING = typed_event({"type": "ping"})
@@ -34,7 +38,7 @@ class MessagesDialect(Dialect):
         self._max_tokens = max_tokens
         self._thoughts = thoughts
         self._block: Literal["thinking", "text"] | None = None
-        """The type of the open block."""
+        """The type of the open block, unless it is a call."""
         self._blocks = 0
         """Number of closed blocks, which is also the index of the open one."""
         self._calls = 0
@@ -50,7 +54,9 @@ class MessagesDialect(Dialect):
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         del model
         delta = piece.delta
-        return self._thinking(delta.reasoning) + self._text(delta.text) + b"".join(map(self._call, delta.tool_calls))
+        continued, new = calls_around_text(delta)
+        out = b"".join(map(self._call, continued)) + self._thinking(delta.reasoning) + self._text(delta.text)
+        return out + b"".join(map(self._call, new))
 
     def ended(self, ended: Ended) -> bytes:
         self._ended = ended
@@ -104,12 +110,13 @@ class MessagesDialect(Dialect):
             return b""
         return self._open("text", {"type": "text", "text": ""}) + self._delta({"type": "text_delta", "text": text})
 
-    def _call(self, call: ToolCall) -> bytes:
-        out = self._close() + self._start({**self._call_block(call), "input": {}})
-        out += self._delta({"type": "input_json_delta", "partial_json": call.arguments})
-        return out + self._stop()
+    def _call(self, call: CallDelta) -> bytes:
+        out = self._close() + self._start({**self._call_block(call), "input": {}}) if call.name else b""
+        if call.arguments:
+            out += self._delta({"type": "input_json_delta", "partial_json": call.arguments})
+        return out + self._stop() if call.end == "complete" else out
 
-    def _call_block(self, call: ToolCall) -> dict[str, Any]:
+    def _call_block(self, call: ToolCall | CallDelta) -> dict[str, Any]:
         call_id = f"toolu_{self._request_id}{self._calls:02d}"
         self._calls += 1
         return {"type": "tool_use", "id": call_id, "name": call.name}
@@ -152,6 +159,8 @@ class MessagesDialect(Dialect):
         if reason == "length":
             is_limit = self._max_tokens is not None and 0 <= self._max_tokens <= usage.completion_tokens
             return _end("max_tokens" if is_limit else "model_context_window_exceeded")
+        if reason == "malformed_call":
+            return _end("max_tokens")
         if reason == "tool_calls":
             return _end("tool_use")
         return _end("end_turn" if stop is None else "stop_sequence", stop)

@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Raw
 from pydantic import BeforeValidator, Field
 
+from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import (
     AnswerEnd,
     Choice,
@@ -59,6 +60,7 @@ from meshinfer.api.sse import to_json
 from meshinfer.api.validation import validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.parser import CallDelta
 
 # In one message.
 MAX_TOOL_CALLS = 1024
@@ -204,6 +206,7 @@ def to_ask(body: ChatBody) -> GenerationInput:
         template_arguments=_template_arguments(body),
         max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),
+        streams_calls=True,
         truncates=body.truncation == "auto",
     )
 
@@ -225,7 +228,7 @@ class ChatDialect(OpenAiDialect):
         self._logprobs_wanted = body.logprobs
         self._has_old_calls = body.uses_old_functions
         self._calls: Counter[int] = Counter()
-        """Number of calls that were sent, by choice."""
+        """Number of calls that have begun, by choice."""
         self._choices = body.n
         self._has_begun = False
         self._truncates = body.truncation == "auto"
@@ -238,23 +241,28 @@ class ChatDialect(OpenAiDialect):
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         logprobs = self._logprobs(piece.delta, model)
-        if not (piece.delta.text or piece.delta.reasoning or piece.delta.tool_calls) and logprobs is None:
+        continued, new = calls_around_text(piece.delta)
+        if not (piece.delta.text or piece.delta.reasoning or continued or new) and logprobs is None:
             return b""
-        out = self._roles()
+        out = self._roles() + self._call_chunks(piece.index, continued)
         if piece.delta.reasoning:
             out += self._chunk(piece.index, {"reasoning_content": piece.delta.reasoning})
         if piece.delta.text or logprobs is not None:
             out += self._chunk(piece.index, {"content": piece.delta.text}, logprobs=logprobs)
-        for call in piece.delta.tool_calls:
-            out += self._chunk(piece.index, self._call_delta(piece.index, call))
-        return out
+        return out + self._call_chunks(piece.index, new)
 
-    def _call_delta(self, index: int, call: ToolCall) -> dict[str, Any]:
+    def _call_chunks(self, index: int, calls: Sequence[CallDelta]) -> bytes:
+        return b"".join(self._chunk(index, self._call_delta(index, call)) for call in calls if call.arguments)
+
+    def _call_delta(self, index: int, call: CallDelta) -> dict[str, Any]:
+        if call.name:
+            entry = call_json(ToolCall(call.name, call.arguments), self._head["id"], index, self._calls[index])
+            self._calls[index] += 1
+        else:  # without id and name, because clients concatenate these too
+            entry = {"function": {"arguments": call.arguments}}
         if self._has_old_calls:
-            return {"function_call": function_json(call)}
-        number = self._calls[index]
-        self._calls[index] += 1
-        return {"tool_calls": [{"index": number, **call_json(call, self._head["id"], index, number)}]}
+            return {"function_call": entry["function"]}
+        return {"tool_calls": [{"index": self._calls[index] - 1, **entry}]}
 
     def ended(self, ended: Ended) -> bytes:
         roles = self._roles()
@@ -295,6 +303,8 @@ class ChatDialect(OpenAiDialect):
         return {"dropped_messages": usage.dropped_messages} if self._truncates else {}
 
     def _reason(self, reason: AnswerEnd) -> str:
+        if reason == "malformed_call":
+            return "length"
         return "function_call" if reason == "tool_calls" and self._has_old_calls else reason
 
     def _empty_piece(self) -> bytes:

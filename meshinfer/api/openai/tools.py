@@ -135,7 +135,7 @@ def call_json(call: ToolCall, response_id: str, answer: int, number: int) -> dic
     """An entry of `tool_calls` in a message.
 
     Args:
-        call: a complete call.
+        call: a call, or its start in a stream.
         response_id: the id of the response.
         answer: index of the choice.
         number: index of the call in the choice.

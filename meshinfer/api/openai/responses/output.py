@@ -6,6 +6,8 @@ Reasoning, text and each tool call are items of their own. In a stream an item i
     response.output_item.added, response.content_part.added, response.output_text.delta …,
     response.output_text.done, response.content_part.done, response.output_item.done, …,
     response.completed (or `incomplete`, or `failed`)
+
+A broken call gets no `done` event and is not in the final output, because a client may run it without reading its status.
 """
 
 from __future__ import annotations
@@ -14,13 +16,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import openai_body
-from meshinfer.api.openai.responses.tools import Offered, call_item
+from meshinfer.api.openai.responses.tools import Offered, OpenCall
 from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
-from meshinfer.text.completion import ToolCall
 from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.parser import CallDelta
 from meshinfer.wire.requests import Waiting
 
 
@@ -75,6 +78,9 @@ _SUMMARY = _Form(
 # Clients wait before they retry after the first, and compact the conversation after the second.
 _FAILURE_CODES = {"queue_full": "rate_limit_exceeded", "context_length_exceeded": "context_length_exceeded"}
 
+# Codex retries after a failure, but ends its turn after `incomplete`.
+_MALFORMED_CALL = {"code": "server_error", "message": "The model wrote a malformed tool call. Try again."}
+
 Keep = Callable[[Mapping[str, Any]], None]
 
 
@@ -113,6 +119,7 @@ class ResponsesDialect(Dialect):
         """The kind of the open item."""
         self._text = ""
         """The text of the open item."""
+        self._open_call: OpenCall | None = None
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------
@@ -124,9 +131,11 @@ class ResponsesDialect(Dialect):
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         del model
         delta = piece.delta
-        out = self._add(self._reasoning, delta.reasoning) if delta.reasoning else b""
+        continued, new = calls_around_text(delta)
+        out = b"".join(map(self._call, continued))
+        out += self._add(self._reasoning, delta.reasoning) if delta.reasoning else b""
         out += self._add(_MESSAGE, delta.text) if delta.text else b""
-        return out + b"".join(map(self._call, delta.tool_calls))
+        return out + b"".join(map(self._call, new))
 
     def ended(self, ended: Ended) -> bytes:
         self._ended = ended
@@ -180,22 +189,25 @@ class ResponsesDialect(Dialect):
         self._form, self._text = None, ""
         return out + self._done(item)
 
-    def _call(self, call: ToolCall) -> bytes:
+    def _call(self, delta: CallDelta) -> bytes:
         out = self._close()
-        item = call_item(call, self._offered)
-        is_custom = item["type"] == "custom_tool_call"
-        argument, event = (
-            ("input", "response.custom_tool_call_input")
-            if is_custom
-            else ("arguments", "response.function_call_arguments")
-        )
-        text = item[argument]
-        item = {**item, "id": self._id("ctc" if is_custom else "fc"), "call_id": self._id("call")}
-        place = {"item_id": item["id"], "output_index": len(self._items)}
-        out += self._item_event("added", {**item, "status": "in_progress", argument: ""})
-        out += self._event({"type": f"{event}.delta", **place, "delta": text})
-        out += self._event({"type": f"{event}.done", **place, argument: text, "name": item["name"]})
-        return out + self._done({**item, "status": "completed"})
+        if delta.name:
+            self._open_call = OpenCall(delta.name, self._offered)
+            out += self._item_event("added", self._call_item(self._open_call, "in_progress"))
+        call = self._open_call
+        assert call is not None
+        place = {"item_id": self._id(call.prefix), "output_index": len(self._items)}
+        if text := call.push(delta):
+            out += self._event({"type": f"{call.event}.delta", **place, "delta": text})
+        if delta.end != "complete":
+            return out
+        self._open_call = None
+        item = self._call_item(call, "completed")
+        out += self._event({"type": f"{call.event}.done", **place, call.field: item[call.field], "name": item["name"]})
+        return out + self._done(item)
+
+    def _call_item(self, call: OpenCall, status: str) -> dict[str, Any]:
+        return {**call.item(), "id": self._id(call.prefix), "call_id": self._id("call"), "status": status}
 
     def _done(self, item: dict[str, Any]) -> bytes:
         out = self._item_event("done", item)
@@ -216,7 +228,14 @@ class ResponsesDialect(Dialect):
         return typed_event({**value, "sequence_number": self._events - 1})
 
     def _lifecycle(self, kind: str) -> bytes:
-        return self._event({"type": kind, "response": {**self._head, "status": "in_progress"}})
+        # With the output so far: OpenAI's JavaScript client replaces its state by this, and adds later deltas to it.
+        output = list(self._items)
+        if self._open_call:
+            output.append(self._call_item(self._open_call, "in_progress"))
+        elif form := self._form:
+            part = {**form.part, "text": self._text}
+            output.append({**self._open_item(form), "status": "in_progress", form.parts: [part]})
+        return self._event({"type": kind, "response": {**self._head, "status": "in_progress", "output": output}})
 
     def _item_event(self, kind: str, item: dict[str, Any]) -> bytes:
         return self._event({"type": f"response.output_item.{kind}", "output_index": len(self._items), "item": item})
@@ -235,6 +254,8 @@ class ResponsesDialect(Dialect):
             "output": self._items,
             "usage": _usage(usage),
         }
+        if self._ended.reason == "malformed_call":
+            response |= {"status": "failed", "error": _MALFORMED_CALL}
         self._keep(response)
         return response
 

@@ -10,6 +10,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,10 +21,18 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.tools import FunctionDefinition, chosen
 from meshinfer.api.request_fields import parsed_arguments
 from meshinfer.api.validation import shown, validated
-from meshinfer.text.completion import ToolCall
+from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.tool_calls.parser import CallDelta, ToolCall
 
 _HOSTED = ("web_search", "file_search", "code_interpreter", "image_generation", "mcp", "tool_search")
 _INPUT = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+_INPUT_START = re.compile(r'\s*\{\s*"input"\s*:\s*"')
+_CHARACTERS = re.compile(
+    r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:d[89ab][0-9a-f]{2})\\u[0-9a-fA-F]{4}|\\u(?i:(?!d[89ab])[0-9a-f]{4}))*'
+)
+"""The whole characters at the start of a JSON string's content. A surrogate pair is one character."""
+_MOST_UNDECODED = 64
+"""More characters than this are neither the start of `input` nor a part of an escape."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,3 +127,46 @@ def call_item(call: ToolCall, offered: Mapping[str, Offered]) -> dict[str, Any]:
     arguments = parsed_arguments(call.arguments)
     text = arguments.get("input") if isinstance(arguments, dict) else None
     return {"type": "custom_tool_call", **item, "input": text if isinstance(text, str) else call.arguments}
+
+
+class OpenCall:
+    """A call that is being generated. Its text is the arguments of a function, or the decoded `input` of a custom tool."""
+
+    def __init__(self, name: str, offered: Mapping[str, Offered]) -> None:
+        self._name, self._offered = name, offered
+        self._is_custom = name in offered and offered[name].is_custom
+        self.prefix, self.field, self.event = (
+            ("ctc", "input", "response.custom_tool_call_input")
+            if self._is_custom
+            else ("fc", "arguments", "response.function_call_arguments")
+        )
+        self._arguments: list[str] = []
+        self._texts: list[str] = []
+        self._undecoded = ""
+        self._is_in_input = False
+
+    def item(self) -> dict[str, Any]:
+        """The item with the text so far, without ids."""
+        return {**call_item(ToolCall(self._name, ""), self._offered), self.field: "".join(self._texts)}
+
+    def push(self, delta: CallDelta) -> str:
+        """The text that `delta` adds."""
+        self._arguments.append(delta.arguments)
+        if delta.end == "complete":
+            whole = call_item(ToolCall(self._name, "".join(self._arguments)), self._offered)[self.field]
+            sent, self._texts = sum(map(len, self._texts)), [whole]
+            return whole[sent:]
+        self._texts.append(self._input(delta.arguments) if self._is_custom else delta.arguments)
+        return self._texts[-1]
+
+    def _input(self, arguments: str) -> str:
+        """More of `input`, if it is the first argument. Anything else waits for the end of the call."""
+        if len(self._undecoded) > _MOST_UNDECODED:
+            return ""
+        self._undecoded += arguments
+        if not self._is_in_input and (start := _INPUT_START.match(self._undecoded)):
+            self._is_in_input, self._undecoded = True, self._undecoded[start.end() :]
+        if not (self._is_in_input and (found := _CHARACTERS.match(self._undecoded))):
+            return ""
+        self._undecoded = self._undecoded[found.end() :]
+        return without_lone_surrogates(json.loads(f'"{found[0]}"', strict=False))
