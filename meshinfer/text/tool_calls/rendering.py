@@ -271,9 +271,20 @@ def link_calls(messages: Sequence[Message]) -> list[Message]:
         results = []
         given = message.get("tool_calls") or ()
         calls = [_Call(str(call.get("id") or ""), _name(call), _new_id(next(numbers))) for call in given]
-        numbered = [{**call, "id": known.new_id} for call, known in zip(given, calls, strict=True)]
+        numbered = [{**_with_object(call), "id": known.new_id} for call, known in zip(given, calls, strict=True)]
         out.append({**message, "tool_calls": numbered} if numbered else message)
     return [*out, *_in_order(results)]
+
+
+def _with_object(call: Mapping[str, Any]) -> Mapping[str, Any]:
+    """`call` with an object as its arguments. Those of a broken call are text, on which many templates fail."""
+    if "arguments" not in call.get("function", ()):
+        return call
+    arguments = call["function"]["arguments"]
+    if isinstance(arguments, str):
+        with suppress(ValueError, RecursionError):
+            arguments = json.loads(arguments)
+    return {**call, "function": {**call["function"], "arguments": _object(arguments)}}
 
 
 def _place(result: Message, calls: Sequence[_Call]) -> int:

@@ -63,6 +63,14 @@ def test_calls_and_results_are_shown(template: str, prompt: str):
     assert _prompt(template, TURNS) == prompt
 
 
+def test_a_broken_call_leaves_earlier_turns_unchanged():
+    template = EACH + CALL.replace("arguments", "arguments|items|list") + "{% endfor %}"
+    broken = {"role": "assistant", "tool_calls": [{"id": "c", "function": {"name": "add", "arguments": '{"n": 7'}}]}
+    prompt = _prompt(template, [*TURNS, broken, {"role": "tool", "tool_call_id": "c", "content": "C"}])
+    assert prompt.startswith(_prompt(template, TURNS))
+    assert '{"n": 7' in prompt
+
+
 def test_a_template_that_shows_functions_gets_them():
     assert _prompt(SHOWS_TOOLS + EACH + "{% endfor %}", TURNS[:1], tools=TOOLS) == "add[user]q"
 
