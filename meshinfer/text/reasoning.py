@@ -19,7 +19,7 @@ from typing import Literal
 
 from meshinfer.text.stop_strings import longest_beginning
 from meshinfer.text.tool_calls.formats import CallFormat
-from meshinfer.text.tool_calls.parser import CallDelta, CallScanner, Definitions, Scanned, ToolCall
+from meshinfer.text.tool_calls.parser import CallDelta, CallScanner, Definitions, ScannedCalls, ToolCall
 from meshinfer.wire.requests import Generated
 
 
@@ -60,7 +60,7 @@ class AnswerPart:
     """`pieces` are the text of a call that has had deltas."""
 
 
-def _call_parts(scanned: Scanned) -> list[AnswerPart]:
+def _call_parts(scanned: ScannedCalls) -> list[AnswerPart]:
     return [AnswerPart("content", calls=(call,) if call else (), call_delta=delta) for delta, call in scanned]
 
 

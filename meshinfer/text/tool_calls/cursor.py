@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import TypeVar
 
 T = TypeVar("T")
-Reading = Generator[None, None, T]
+Scan = Generator[None, None, T]
 Write = Callable[[str], object]
 
 _WINDOW_CHARS = 256
@@ -26,7 +26,7 @@ class Malformed(Exception):
     """The text is not a tool call, or ends inside one."""
 
 
-class Cursor:
+class TextCursor:
     """Readers look ahead by setting `position` back."""
 
     def __init__(self) -> None:
@@ -45,13 +45,13 @@ class Cursor:
         self._text.seek(start)
         return self._text.read(end - start)
 
-    def peek(self, count: int = 1) -> Reading[str]:
+    def peek(self, count: int = 1) -> Scan[str]:
         """The next characters; fewer at the end."""
         while self.position + count > self.length and not self.has_ended:
             yield
         return self.slice(self.position, self.position + count)
 
-    def run(self, characters: re.Pattern[str], write: Write | None = None) -> Reading[str]:
+    def run(self, characters: re.Pattern[str], write: Write | None = None) -> Scan[str]:
         """Consume a pattern of the form `[…]*`. `write` gets the text as it arrives."""
         start = self.position
         while (yield from self.peek()):
@@ -65,12 +65,12 @@ class Cursor:
                 break
         return self.slice(start, self.position)
 
-    def after_space(self) -> Reading[str]:
+    def after_space(self) -> Scan[str]:
         """Consume whitespace, and peek at the next character."""
         yield from self.run(_SPACE)
         return (yield from self.peek())
 
-    def sees(self, text: str) -> Reading[bool]:
+    def sees(self, text: str) -> Scan[bool]:
         """Whether exactly `text` follows."""
         while (seen := self.slice(self.position, self.position + len(text))) != text:
             if self.has_ended or not text.startswith(seen):
@@ -78,13 +78,13 @@ class Cursor:
             yield
         return True
 
-    def take(self, text: str) -> Reading[bool]:
+    def take(self, text: str) -> Scan[bool]:
         """Consume exactly `text`, if it follows."""
         if found := (yield from self.sees(text)):
             self.position += len(text)
         return found
 
-    def markup(self, text: str) -> Reading[bool]:
+    def markup(self, text: str) -> Scan[bool]:
         """Consume a field of `CallFormat`, if it follows. Whitespace and the quotes of attributes may differ."""
         start = self.position
         for part in _parts(text):
@@ -98,19 +98,19 @@ class Cursor:
                 return False
         return True
 
-    def expect(self, text: str) -> Reading[None]:
+    def expect(self, text: str) -> Scan[None]:
         """As `markup`, but raises Malformed if something else follows."""
         if not (yield from self.markup(text)):
             raise Malformed
 
-    def ahead(self, reading: Reading[T]) -> Reading[T]:
+    def ahead(self, reading: Scan[T]) -> Scan[T]:
         """The result of a reader, without consuming anything."""
         start = self.position
         result = yield from reading
         self.position = start
         return result
 
-    def seek(self, *markers: str, write: Write | None = None) -> Reading[str]:
+    def seek(self, *markers: str, write: Write | None = None) -> Scan[str]:
         """Consume the text before the first of `markers`, and return that marker; an empty one at the end."""
         markers = tuple(filter(None, markers))
         others = re.compile(f"[^{re.escape(''.join(marker[0] for marker in markers))}]*")

@@ -15,7 +15,7 @@ from typing import Any
 from meshinfer.base.errors import BadInput
 from meshinfer.text.grammar.compiler import Lark, closed, grammar_of, json_value
 from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
-from meshinfer.text.tool_calls.schemas import Schema
+from meshinfer.text.tool_calls.schemas import ValueSchema
 
 MOST_CALLS = 32
 """Maximum number of calls in one completion. Small models repeat a call until their last token otherwise."""
@@ -73,7 +73,7 @@ class _Rules:
         self._numbers = count()
         self._values: dict[tuple[str, ParameterForm, str], str] = {}
         """The rules of one function's values, which a recursive schema uses again."""
-        self._undefined: list[tuple[str, Schema, ParameterForm, str]] = []
+        self._undefined: list[tuple[str, ValueSchema, ParameterForm, str]] = []
 
     def call(self, function: Mapping[str, Any]) -> str:
         node, forms = _parameters(function), (self._form, *self._form.variants)
@@ -81,7 +81,7 @@ class _Rules:
             node = {**node, "properties": self._form.in_order(properties)}
         self._values.clear()
         arguments = {
-            tags: self._rule(self._object(Schema(node), tags) if tags else json_value(node))
+            tags: self._rule(self._object(ValueSchema(node), tags) if tags else json_value(node))
             for tags in dict.fromkeys(form.parameters for form in forms)
         }
         while self._undefined:  # not by recursion: definitions may refer to each other in long chains
@@ -106,10 +106,10 @@ class _Rules:
         parts = filter(None, re.split(r"(\{id\}|\{type\})|(?<=\|>)", text))
         return " ".join(_PLACEHOLDERS.get(part) or self._lark.literal(part) for part in parts)
 
-    def _object(self, schema: Schema, form: ParameterForm) -> str:
+    def _object(self, schema: ValueSchema, form: ParameterForm) -> str:
         return f"({' | '.join(self._members(choice, form) for choice in schema.choices)})"
 
-    def _members(self, schema: Schema, form: ParameterForm) -> str:
+    def _members(self, schema: ValueSchema, form: ParameterForm) -> str:
         """Members that are written one by one, in the order of the schema."""
         between, first, later = self._lark.literal(form.between), '""', '""'
         if not schema.properties and schema.node.get("additionalProperties") is not False:
@@ -122,7 +122,7 @@ class _Rules:
             later = self._rule(f"{between} {rest}" if is_required else f"{between} {rest} | {later}")
         return first
 
-    def _member(self, key: str | None, schema: Schema, form: ParameterForm) -> str:
+    def _member(self, key: str | None, schema: ValueSchema, form: ParameterForm) -> str:
         """A member with this key; with any key for None."""
         literal = self._lark.literal
         before = f"{literal(form.before_name)} {_ANY_KEY if key is None else literal(key)}"
@@ -141,7 +141,7 @@ class _Rules:
         lines = _LINES if form.after_value.endswith(">") else ""
         return self._rule(f"{lines} {before} ({' | '.join(values)}) {closing}")
 
-    def _value(self, schema: Schema, form: ParameterForm, after: str = "") -> str:
+    def _value(self, schema: ValueSchema, form: ParameterForm, after: str = "") -> str:
         """A value and the text after it."""
         key = json.dumps(schema.node), form, after
         if key not in self._values:
@@ -149,7 +149,7 @@ class _Rules:
             self._undefined.append((self._values[key], schema, form, after))
         return self._values[key]
 
-    def _spellings(self, schema: Schema, form: ParameterForm, after: str) -> Iterator[str]:
+    def _spellings(self, schema: ValueSchema, form: ParameterForm, after: str) -> Iterator[str]:
         """The ways to write one alternative of a schema."""
         literal, kinds = self._lark.literal, set(schema.kinds)
         end = literal(after)
@@ -169,7 +169,7 @@ class _Rules:
         if kinds:
             yield f"{json_value(schema.standalone(kinds))} {end}"
 
-    def _strings(self, schema: Schema, form: ParameterForm, after: str) -> Iterator[str]:
+    def _strings(self, schema: ValueSchema, form: ParameterForm, after: str) -> Iterator[str]:
         literal, quote = self._lark.literal, form.quote
         if schema.texts is not None:
             for text in schema.texts:
@@ -182,7 +182,7 @@ class _Rules:
         elif not _TEXT_LIMITS & schema.node.keys():
             yield f"{_PYTHON_STRING} {literal(after)}"
 
-    def _array(self, schema: Schema, form: ParameterForm) -> str:
+    def _array(self, schema: ValueSchema, form: ParameterForm) -> str:
         has_tags = form.nesting == "elements"
         item = self._member("item", schema.item(), form) if has_tags else self._value(schema.item(), form)
         least, most = int(schema.node.get("minItems", 0)), schema.node.get("maxItems")

@@ -15,8 +15,8 @@ from contextlib import suppress
 from itertools import count
 
 from meshinfer.text.encoding import without_lone_surrogates
-from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading, Write
-from meshinfer.text.tool_calls.schemas import Schema
+from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor, Write
+from meshinfer.text.tool_calls.schemas import ValueSchema
 
 MOST_NESTED = 64
 """Deeper values are malformed. Each level takes four frames of the stack."""
@@ -52,7 +52,7 @@ def scalar(text: str) -> bool | int | float | None:
 
 def whole_literal(text: str) -> str:
     """The JSON for a text that is one value. Raises Malformed for other text."""
-    cursor, out = Cursor(), list[str]()
+    cursor, out = TextCursor(), list[str]()
     cursor.add(text.strip())
     cursor.has_ended = True
     next(Literals(cursor).value(out.append), None)
@@ -64,10 +64,10 @@ def whole_literal(text: str) -> str:
 class Literals:
     """Reads values at a cursor. `quote`: the special token around strings, in a format that has one."""
 
-    def __init__(self, cursor: Cursor, quote: str = "") -> None:
+    def __init__(self, cursor: TextCursor, quote: str = "") -> None:
         self._cursor, self._quote = cursor, quote
 
-    def value(self, write: Write, depth: int = 0, schema: Schema | None = None) -> Reading[None]:
+    def value(self, write: Write, depth: int = 0, schema: ValueSchema | None = None) -> Scan[None]:
         """Read any value. With a `schema` that allows only strings, a number is one whose quotes are missing."""
         first = yield from self._cursor.after_space()
         if depth > MOST_NESTED:
@@ -89,17 +89,17 @@ class Literals:
             value = scalar(word)
             write(as_json(word if schema and schema.kinds <= {"string", "null"} and value is not None else value))
 
-    def members(self, write: Write, depth: int = 0, schema: Schema | None = None) -> Reading[None]:
+    def members(self, write: Write, depth: int = 0, schema: ValueSchema | None = None) -> Scan[None]:
         """Read an object, and write it without its braces."""
 
-        def member() -> Reading[None]:
+        def member() -> Scan[None]:
             key = yield from self.key()
             write(f"{as_json(key)}: ")
             yield from self.value(write, depth + 1, schema and schema.member(key))
 
         return self.series("{}", member, write)
 
-    def series(self, brackets: str, entry: Callable[[], Reading[None]], write: Write | None = None) -> Reading[None]:
+    def series(self, brackets: str, entry: Callable[[], Scan[None]], write: Write | None = None) -> Scan[None]:
         """Read the entries between two brackets. `write` gets the commas."""
         yield from self._cursor.expect(brackets[0])
         for index in count():
@@ -112,7 +112,7 @@ class Literals:
                 write(", ")
             yield from entry()
 
-    def key(self) -> Reading[str]:
+    def key(self) -> Scan[str]:
         """Read a member's key and its colon."""
         parts: list[str] = []
         yield from self._cursor.after_space()
@@ -123,13 +123,13 @@ class Literals:
         yield from self._cursor.expect(":")
         return "".join(parts)
 
-    def _opening_quote(self) -> Reading[str]:
+    def _opening_quote(self) -> Scan[str]:
         for quote in (self._quote, '"', "'"):
             if quote and (yield from self._cursor.take(quote)):
                 return quote
         return ""
 
-    def _string(self, quote: str, write: Write) -> Reading[None]:
+    def _string(self, quote: str, write: Write) -> Scan[None]:
         escape = "" if quote == self._quote else "\\"
         while marker := (yield from self._cursor.seek(quote, escape, write=write)):
             if marker == quote:
@@ -141,7 +141,7 @@ class Literals:
             write(without_lone_surrogates(text))
         raise Malformed
 
-    def _escape(self, quote: str) -> Reading[str]:
+    def _escape(self, quote: str) -> Scan[str]:
         cursor = self._cursor
         cursor.position += 1
         letter = yield from cursor.peek()

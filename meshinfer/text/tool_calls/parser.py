@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from meshinfer.text.encoding import without_lone_surrogates
-from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading
+from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.literals import Literals
 from meshinfer.text.tool_calls.pythonic import pythonic_calls
-from meshinfer.text.tool_calls.schemas import Schema
+from meshinfer.text.tool_calls.schemas import ValueSchema
 from meshinfer.text.tool_calls.tags import Certainty, TaggedArguments
 
 Definitions = Sequence[Mapping[str, Any]]
@@ -50,7 +50,7 @@ class CallDelta:
     """Only in a call's last delta. `broken`: it was cut off or is malformed, and must not be run."""
 
 
-Scanned = list[tuple[CallDelta, ToolCall | None]]
+ScannedCalls = list[tuple[CallDelta, ToolCall | None]]
 """Deltas, each with the call that it completes."""
 
 
@@ -59,10 +59,10 @@ class CallScanner:
 
     def __init__(self, form: CallFormat, tools: Definitions) -> None:
         self._form = form
-        self._schemas = {tool["function"]["name"]: Schema(tool["function"].get("parameters")) for tool in tools}
-        self._cursor = Cursor()
+        self._schemas = {tool["function"]["name"]: ValueSchema(tool["function"].get("parameters")) for tool in tools}
+        self._cursor = TextCursor()
         self._reading = self._block()
-        self._out: Scanned = []
+        self._out: ScannedCalls = []
         self._name = ""
         self._arguments: list[str] = []
         self._sent = 0
@@ -81,7 +81,7 @@ class CallScanner:
         """Characters that belong to the block, once it has an outcome."""
         return self._cursor.position
 
-    def push(self, text: str) -> Scanned:
+    def push(self, text: str) -> ScannedCalls:
         self._cursor.add(text)
         next(self._reading, None)
         if len(self._arguments) > self._sent and not self._needs_end:
@@ -89,14 +89,14 @@ class CallScanner:
         out, self._out = self._out, []
         return out
 
-    def finish(self, *, is_complete: bool) -> Scanned:
+    def finish(self, *, is_complete: bool) -> ScannedCalls:
         """`is_complete`: the model ended the text, not a limit."""
         self._cursor.has_ended, self._cursor.is_complete = True, is_complete
         return self.push("")
 
     # --- deltas ---------------------------------------------------------------------------------
 
-    def _begin(self, name: object) -> Schema:
+    def _begin(self, name: object) -> ValueSchema:
         """Set the name of the next call. Nothing is sent before its first argument, because prose may mention a tag."""
         name = name.strip() if isinstance(name, str) else ""
         if name not in self._schemas:
@@ -104,7 +104,7 @@ class CallScanner:
         if name not in self._schemas and not (self._is_marked and re.fullmatch(r"\w\S*", name)):
             raise Malformed
         self._name = name
-        return self._schemas.get(name) or Schema()
+        return self._schemas.get(name) or ValueSchema()
 
     def _write(self, text: str) -> None:
         if text:
@@ -127,7 +127,7 @@ class CallScanner:
 
     # --- markup ---------------------------------------------------------------------------------
 
-    def _block(self) -> Reading[None]:
+    def _block(self) -> Scan[None]:
         cursor, form = self._cursor, self._form
         try:
             self._is_marked = not form.is_first and (yield from cursor.markup(form.start))
@@ -150,11 +150,11 @@ class CallScanner:
         else:
             self.outcome, self.calls_length = "calls", cursor.position
 
-    def _is_over(self) -> Reading[bool]:
+    def _is_over(self) -> Scan[bool]:
         """Whether the model has ended the completion here."""
         return not (yield from self._cursor.ahead(self._cursor.after_space())) and self._cursor.is_complete
 
-    def _named_calls(self) -> Reading[None]:
+    def _named_calls(self) -> Scan[None]:
         """Calls whose name stands in markup."""
         cursor = self._cursor
         while True:
@@ -171,7 +171,7 @@ class CallScanner:
             if not form.opening or (form.closing and (yield from cursor.markup(form.closing))):
                 return
 
-    def _head(self) -> Reading[tuple[CallFormat, Schema]]:
+    def _head(self) -> Scan[tuple[CallFormat, ValueSchema]]:
         """Consume the markup before the arguments. Returns the variant of the format, and the function's schema."""
         cursor, start = self._cursor, self._cursor.position
         # The markup of one variant may begin that of another.
@@ -189,7 +189,7 @@ class CallScanner:
                 return form, self._begin(name)
         raise Malformed
 
-    def _tail(self, form: CallFormat) -> Reading[bool]:
+    def _tail(self, form: CallFormat) -> Scan[bool]:
         """Consume the markup after the arguments, if it follows."""
         cursor, tail = self._cursor, form.after_arguments.removeprefix("}")
         has_object = cursor.slice(cursor.position - 1, cursor.position) == "}"
@@ -208,13 +208,13 @@ class CallScanner:
         is_closed = inner or has_object or self._arguments or form.parser == "harmony"
         return bool(is_closed) and (yield from self._is_over())
 
-    def _sees_call(self) -> Reading[bool]:
+    def _sees_call(self) -> Scan[bool]:
         for marker in self._form.starts:
             if (yield from self._cursor.ahead(self._cursor.markup(marker))):
                 return True
         return False
 
-    def _call_ends(self) -> Reading[Certainty]:
+    def _call_ends(self) -> Scan[Certainty]:
         cursor = self._cursor
         if not (yield from self._tail(self._form)):
             return "no"
@@ -225,7 +225,7 @@ class CallScanner:
         rest = cursor.slice(cursor.position, cursor.position + max(map(len, markers)))
         return "surely" if cursor.has_ended and any(marker.startswith(rest) for marker in markers) else "perhaps"
 
-    def _json_calls(self) -> Reading[None]:
+    def _json_calls(self) -> Scan[None]:
         """Objects with a name and arguments, in a list or one after the other."""
         cursor, form = self._cursor, self._form
         end = "" if form.is_first else form.end
@@ -251,12 +251,12 @@ class CallScanner:
             self._send("complete")
             return
 
-    def _json_call(self) -> Reading[None]:
+    def _json_call(self) -> Scan[None]:
         cursor, literals = self._cursor, Literals(self._cursor)
         fields: dict[str, Any] = {}
         is_keyed = self._form.before_name == '{"'  # Apertus writes {"NAME": ARGUMENTS}
 
-        def field() -> Reading[None]:
+        def field() -> Scan[None]:
             key = yield from literals.key()
             is_object = (yield from cursor.after_space()) == "{"
             if is_object and not fields and self._is_marked and (is_keyed or key in self._schemas):
@@ -282,7 +282,7 @@ class CallScanner:
             raise Malformed
         self._write_whole(fields.get("arguments"))
 
-    def _python_calls(self) -> Reading[None]:
+    def _python_calls(self) -> Scan[None]:
         """LFM's calls do not stream: whether a string has escapes is known only at its end."""
         cursor, parts = self._cursor, list[str]()
         has_end = yield from cursor.seek(self._form.end, write=parts.append)

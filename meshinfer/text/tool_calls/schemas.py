@@ -37,7 +37,7 @@ def kind_of(value: object) -> str:
     return _KINDS.get(type(value), "null")
 
 
-class Schema:
+class ValueSchema:
     """A part of the JSON schema `root`, in which its references are resolved."""
 
     def __init__(self, node: object = None, root: _Node | None = None) -> None:
@@ -45,10 +45,10 @@ class Schema:
         self.root = self.node if root is None else root
 
     @cached_property
-    def choices(self) -> Sequence[Schema]:
+    def choices(self) -> Sequence[ValueSchema]:
         """The alternatives, without references and unions at their top."""
         nodes = self._expand(self.node, (), iter(range(_MOST_CHOICES)))
-        return [Schema(node, self.root) for node in nodes if _kinds(node)] or [Schema({}, self.root)]
+        return [ValueSchema(node, self.root) for node in nodes if _kinds(node)] or [ValueSchema({}, self.root)]
 
     @cached_property
     def kinds(self) -> frozenset[str]:
@@ -62,7 +62,7 @@ class Schema:
         return None if None in listed else [text for each in listed for text in each or () if isinstance(text, str)]
 
     @cached_property
-    def properties(self) -> Mapping[str, Schema]:
+    def properties(self) -> Mapping[str, ValueSchema]:
         """The declared members of an object, in any of the alternatives."""
         declared = [_field(choice.node, "properties", dict) for choice in self._of_kind("object")]
         keys = dict.fromkeys(key for each in declared for key in each)
@@ -71,7 +71,7 @@ class Schema:
     def requires(self, key: str) -> bool:
         return all(key in _field(choice.node, "required", list) for choice in self._of_kind("object"))
 
-    def member(self, key: str) -> Schema:
+    def member(self, key: str) -> ValueSchema:
         """The schema of an object's member, declared or not."""
         if key in self.properties:
             return self.properties[key]
@@ -81,7 +81,7 @@ class Schema:
             others += filter(None, [choice.node.get("additionalProperties")])
         return self._union(others)
 
-    def item(self, index: int | None = None) -> Schema:
+    def item(self, index: int | None = None) -> ValueSchema:
         """The schema of an array's item; without `index`, of any of them."""
         found: list[Any] = []
         for choice in self._of_kind("array"):
@@ -95,7 +95,7 @@ class Schema:
         listed = [_options(choice.node) for choice in self._of_kind(kind_of(constant))]
         return any(options is None or constant in options for options in listed)
 
-    def only(self, kinds: Collection[str]) -> Schema:
+    def only(self, kinds: Collection[str]) -> ValueSchema:
         """The schema without its other types."""
         shared = ((choice.node, sorted(choice.kinds.intersection(kinds))) for choice in self.choices)
         return self._union([{**node, "type": own} for node, own in shared if own])
@@ -108,11 +108,11 @@ class Schema:
         root = {key: value for key, value in self.root.items() if key not in ("$id", "$schema")}
         return json.loads(json.dumps({**node, "$defs": {"root": root}}).replace('"$ref": "#', '"$ref": "#/$defs/root'))
 
-    def _of_kind(self, kind: str) -> list[Schema]:
+    def _of_kind(self, kind: str) -> list[ValueSchema]:
         return [choice for choice in self.choices if kind in _kinds(choice.node)]
 
-    def _union(self, nodes: list[Any]) -> Schema:
-        return Schema(nodes[0] if len(nodes) == 1 else {"anyOf": nodes}, self.root)
+    def _union(self, nodes: list[Any]) -> ValueSchema:
+        return ValueSchema(nodes[0] if len(nodes) == 1 else {"anyOf": nodes}, self.root)
 
     def _expand(self, node: object, path: tuple[int, ...], budget: Iterator[int]) -> list[_Node]:
         if node is False or id(node) in path:  # a union that contains itself adds nothing

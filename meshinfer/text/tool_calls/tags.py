@@ -26,10 +26,10 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Literal
 
-from meshinfer.text.tool_calls.cursor import Cursor, Malformed, Reading, Write
+from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor, Write
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.literals import MOST_NESTED, Literals, as_json, in_string, scalar, whole_literal
-from meshinfer.text.tool_calls.schemas import ALL_KINDS, Schema, kind_of
+from meshinfer.text.tool_calls.schemas import ALL_KINDS, ValueSchema, kind_of
 
 Certainty = Literal["no", "perhaps", "surely"]
 
@@ -37,15 +37,15 @@ _KEY = re.compile(r"""[^<>"'\n]*""")
 _BRACKETS = {"[": "array", "{": "object"}
 _SCALAR_CHARS = 32
 """A longer value that may be a string is one, and streams."""
-_TEXT = Schema({"type": "string"})
-_NO_TEXT = Schema({"type": sorted(ALL_KINDS - {"string"})})
+_TEXT = ValueSchema({"type": "string"})
+_NO_TEXT = ValueSchema({"type": sorted(ALL_KINDS - {"string"})})
 
 
 class TaggedArguments:
     """Reads the arguments of one call. `call_ends` looks ahead for the end of the call."""
 
     def __init__(
-        self, cursor: Cursor, form: CallFormat, schema: Schema, call_ends: Callable[[], Reading[Certainty]]
+        self, cursor: TextCursor, form: CallFormat, schema: ValueSchema, call_ends: Callable[[], Scan[Certainty]]
     ) -> None:
         assert form.parameters is not None
         self._between_calls = form.after_arguments + form.between + form.before_name
@@ -53,7 +53,7 @@ class TaggedArguments:
         self._unbalanced: list[str] = []
         """Values that open a tag and do not close it."""
 
-    def members(self, write: Write) -> Reading[None]:
+    def members(self, write: Write) -> Scan[None]:
         """Read all parameters, and write them as an object without its braces."""
         if self._form.nesting == "elements":
             yield from self._elements(self._schema, write, 0, has_keys=True)
@@ -76,7 +76,7 @@ class TaggedArguments:
         if any(sign in text for sign in signs for text in self._unbalanced):
             raise Malformed
 
-    def _head(self) -> Reading[tuple[str, Schema | None] | None]:
+    def _head(self) -> Scan[tuple[str, ValueSchema | None] | None]:
         """Consume a parameter's opening tags. Returns its key, and its type if they state one."""
         cursor, form, start = self._cursor, self._form, self._cursor.position
         if (yield from cursor.markup(form.before_name)) and (yield from cursor.peek()) != "/":
@@ -92,7 +92,7 @@ class TaggedArguments:
         cursor.position = start
         return None
 
-    def _value(self, key: str, marked: Schema | None, seen: Collection[str], write: Write) -> Reading[None]:
+    def _value(self, key: str, marked: ValueSchema | None, seen: Collection[str], write: Write) -> Scan[None]:
         cursor, form = self._cursor, self._form
         schema, closer = marked or self._schema.member(key), form.after_value.strip()
         if "string" not in schema.kinds and (yield from cursor.ahead(cursor.after_space())) in _BRACKETS:
@@ -107,7 +107,7 @@ class TaggedArguments:
         yield from self._text(closer, seen, value.add, is_on_own_line=is_on_own_line)
         value.close()
 
-    def _text(self, closer: str, seen: Collection[str], write: Write, *, is_on_own_line: bool) -> Reading[None]:
+    def _text(self, closer: str, seen: Collection[str], write: Write, *, is_on_own_line: bool) -> Scan[None]:
         """Read a value up to the closing tag that ends it."""
         cursor, form = self._cursor, self._form
         opener = "<![CDATA[" if closer.startswith("]]>") else form.opening_tag
@@ -137,7 +137,7 @@ class TaggedArguments:
         if text.count(opener) >= text.count(closer):
             self._unbalanced.append(text)
 
-    def _ends_value(self, seen: Collection[str], *, is_regular: bool) -> Reading[Certainty]:
+    def _ends_value(self, seen: Collection[str], *, is_regular: bool) -> Scan[Certainty]:
         """Whether the closing tag before the cursor ends a value. `is_regular`: it stands as the format writes it."""
         cursor, form, declared = self._cursor, self._form, self._schema.properties
         is_regular = is_regular and (
@@ -148,7 +148,7 @@ class TaggedArguments:
             return "surely" if is_expected or is_regular else "no"  # models also invent parameters
         return (yield from self._call_ends())
 
-    def _elements(self, schema: Schema, write: Write, depth: int, *, has_keys: bool) -> Reading[None]:
+    def _elements(self, schema: ValueSchema, write: Write, depth: int, *, has_keys: bool) -> Scan[None]:
         """Read MiniMax M3's nested elements. A token precedes each tag, so a value cannot contain one."""
         cursor, form, index = self._cursor, self._form, 0
         if depth > MOST_NESTED:
@@ -173,7 +173,9 @@ class TaggedArguments:
 class _Value:
     """Writes a value without quotes as JSON. Holds it back until it is known to be a string."""
 
-    def __init__(self, schema: Schema, write: Write, *, is_python: bool = False, is_optional: bool = False) -> None:
+    def __init__(
+        self, schema: ValueSchema, write: Write, *, is_python: bool = False, is_optional: bool = False
+    ) -> None:
         self._schema, self._write, self._is_python, self._is_optional = schema, write, is_python, is_optional
         self._held: list[str] = []
         self._length = 0

@@ -12,11 +12,11 @@ from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.text.grammar.compiler import Lark, limits
 from meshinfer.text.reasoning import AnswerPiece, Buffer, MarkedParts, Markers
-from meshinfer.text.tool_calls.cursor import Cursor
+from meshinfer.text.tool_calls.cursor import TextCursor
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, format_for
 from meshinfer.text.tool_calls.grammar import call_rules
 from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
-from meshinfer.text.tool_calls.schemas import ALL_KINDS, Schema
+from meshinfer.text.tool_calls.schemas import ALL_KINDS, ValueSchema
 from tests.text.tool_calls.test_formats import PARSERS
 
 NAMED = {name: form for name in PARSERS if (form := format_for(name, "[ARGS]"))}
@@ -212,13 +212,13 @@ def test_a_file_may_contain_the_markup_of_calls(form: CallFormat) -> None:
 
 @pytest.mark.parametrize("form", [QWEN, COMMON_FORMAT, NAMED["gemma4"]], ids=lambda form: form.parser)
 def test_a_call_of_a_megabyte_streams_with_linear_work(form: CallFormat, monkeypatch: pytest.MonkeyPatch) -> None:
-    copied, cursor_slice, raw = list[int](), Cursor.slice, Buffer.raw
+    copied, cursor_slice, raw = list[int](), TextCursor.slice, Buffer.raw
 
     def counted(text: str) -> str:
         copied[-1] += len(text) + 1
         return text
 
-    monkeypatch.setattr(Cursor, "slice", lambda *given: counted(cursor_slice(*given)))
+    monkeypatch.setattr(TextCursor, "slice", lambda *given: counted(cursor_slice(*given)))
     monkeypatch.setattr(Buffer, "raw", property(lambda buffer: counted(raw.__get__(buffer))))
     for lines in (1_000, 10_000):
         copied.append(0)
@@ -251,7 +251,7 @@ def test_the_schema_decides_the_type(schema: Any, written: str, expected: Any) -
     "node", [True, {"type": 5}, {"anyOf": "a"}, {"$ref": "other.json"}, {"allOf": [{"$ref": "#"}] * 9}]
 )
 def test_a_schema_that_cannot_be_understood_allows_every_type(node: Any) -> None:
-    assert Schema(node).kinds == ALL_KINDS
+    assert ValueSchema(node).kinds == ALL_KINDS
 
 
 CALL = QWEN.write([("f", {"path": "a"})])
