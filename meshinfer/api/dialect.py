@@ -101,7 +101,7 @@ class GenerationInput:
     is_raw: bool = False
     """Continue the contents of `messages` without a chat template. Unlike `prompts`, they may have images."""
     streams_calls: bool = False
-    """The protocol has deltas for tool calls (`call_stream`). Also set without a stream, so that both responses agree."""
+    """The response is a stream with deltas for tool calls (`call_stream`). Otherwise a broken call stays text."""
 
     @property
     def answers(self) -> int:

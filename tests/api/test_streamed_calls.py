@@ -46,11 +46,16 @@ async def test_deltas_add_up_to_the_calls(tmp_path: Path, protocol: str):
 async def test_a_broken_call_is_incomplete_and_may_be_resent(tmp_path: Path, protocol: str, answer: str, tokens: int):
     async with _server(tmp_path, Script(answer)) as server:
         streamed = await ask(server, protocol, tokens=tokens)
-        whole = await ask(server, protocol, tokens=tokens, stream=False)
         end = "failed" if protocol in ("responses", "custom") and tokens > len(answer) else "cut"
-        assert streamed == whole == Seen("I write.", [ARGUMENTS], end)
+        assert streamed == Seen("I write.", [ARGUMENTS], end)
         server.backend.script = Script(CALL)
         assert await ask(server, protocol, history=streamed.history) == Seen("", [ARGUMENTS], "complete")
+
+
+async def test_without_a_stream_a_broken_call_stays_text(tmp_path: Path, protocol: str):
+    async with _server(tmp_path, Script(CALL[:-50])) as server:
+        seen = await ask(server, protocol, stream=False)
+    assert (seen.text, seen.calls) == (CALL[:-50], [])
 
 
 async def test_a_name_alone_is_not_a_call_without_arguments(tmp_path: Path, protocol: str):

@@ -158,7 +158,7 @@ def to_input(body: MessagesBody) -> GenerationInput:
         max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,
         stops=tuple(body.stop_sequences or ()),
         tools=callable_tools(body.tools, body.tool_choice, body.messages),
-        streams_calls=True,
+        streams_calls=body.stream,
         answer_format=answer_format and AnswerFormat("json_schema", to_json(answer_format.schema_).decode()),
     )
     return with_sampling(ask, body)

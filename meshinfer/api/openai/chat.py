@@ -206,7 +206,7 @@ def to_ask(body: ChatBody) -> GenerationInput:
         template_arguments=_template_arguments(body),
         max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),
-        streams_calls=True,
+        streams_calls=body.stream,
         truncates=body.truncation == "auto",
     )
 

@@ -144,7 +144,7 @@ class ResponsesApi(Endpoints):
             max_new_tokens=positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
-            streams_calls=True,
+            streams_calls=parsed.stream,
             answer_format=answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
         )
