@@ -11,11 +11,10 @@ from pathlib import Path
 import platformdirs
 
 from meshinfer.base.ids import ModelId
-from meshinfer.cli.engine.wheels import SOURCE_SHA256
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.system.installer import pip_command
+from meshinfer_testing.real_templates import source_archive
 
 ROOT = Path(__file__).resolve().parents[2]
 ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets"
@@ -52,21 +51,7 @@ def llama_cpp_source() -> Path:
     if not source.exists():
         directory.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory) as scratch:
-            requirement = Path(scratch, "requirement.txt")
-            requirement.write_text(
-                f"llama-cpp-python=={LLAMA_VERSION} --hash=sha256:{SOURCE_SHA256}\n", encoding="utf-8"
-            )
-            run(
-                *pip_command(),
-                "download",
-                "--no-deps",
-                "--no-binary=llama-cpp-python",
-                "-d",
-                scratch,
-                "-r",
-                requirement,
-            )
-            run(sys.executable, "-m", "tarfile", "-e", Path(scratch, f"{source.name}.tar.gz"), scratch)
+            run(sys.executable, "-m", "tarfile", "-e", source_archive(), scratch)
             Path(scratch, source.name).rename(source)
     return source
 
