@@ -203,6 +203,8 @@ def print_model(url: str, api_key: str, model: str) -> None:
         ("capabilities", ", ".join(shown["capabilities"])),
     ):
         table.add_row(f"  {label}", printable(str(value)))
+    if info.get("meshinfer.tool_call_format") == "unknown":
+        table.add_row("  tool calls", "unknown format; the model is prompted for the common one")
     out.print(Text(model, style="bold"), table, sep="\n", crop=False)
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
@@ -28,6 +29,7 @@ from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
+from jinja2.visitor import NodeTransformer
 
 from meshinfer.base.errors import BadInput, CorruptModel
 
@@ -120,10 +122,9 @@ class ChatTemplate:
         """
         if len(source) > MAX_TEMPLATE_CHARS:
             raise CorruptModel(f"a chat template of {len(source)} characters", expected=f"at most {MAX_TEMPLATE_CHARS}")
-        environment = ImmutableSandboxedEnvironment(
-            trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols]
-        )
+        environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols])
         environment.filters["tojson"] = _to_json
+        environment.filters["own_list"] = _own_list
         helpers: dict[str, Any] = {
             "range": environment.globals["range"],
             "joiner": environment.globals["joiner"],
@@ -136,7 +137,9 @@ class ChatTemplate:
         environment.globals.clear()
         environment.globals.update(helpers)
         try:
-            self._template = environment.from_string(source)
+            self._template = environment.from_string(
+                _OwnLists().visit(environment.parse(source)).set_environment(environment)
+            )
         except jinja2.TemplateSyntaxError as error:
             raise CorruptModel(
                 f"the chat template does not compile: {error.message} (line {error.lineno})",
@@ -144,6 +147,8 @@ class ChatTemplate:
             ) from error
         self.source = source
         self._names = dict(names)
+        self._clock = clock
+        self._joins_functions = re.search(r"\+ functions\b", source) is not None
 
     def render(
         self,
@@ -201,8 +206,15 @@ class ChatTemplate:
         # `tools` and `documents` must be given: templates test whether they are none, and an undefined variable passes
         # some of these tests.
         given = {"documents": None, "add_generation_prompt": True, **self._names, **variables}
+        if self._joins_functions:  # FireFunction. The time of day would defeat the prefix cache.
+            functions = _to_json([tool.get("function", tool) for tool in tools or ()], indent=2)
+            given = {"functions": functions, "datetime": self._clock().strftime("%b %d %Y"), **given}
+        given["messages"] = messages
         try:
-            return self._template.render({**given, "messages": messages, "tools": tools or None})
+            if not tools:
+                with suppress(TypeError):  # templates for tool use iterate over them without a test
+                    return self._template.render({**given, "tools": None})
+            return self._template.render({**given, "tools": tools or []})
         except jinja2.TemplateError as error:
             raise BadInput(
                 f"the model's chat template refuses this conversation: {error}",
@@ -312,6 +324,31 @@ def _strings(values: Any) -> Iterable[str]:
     elif isinstance(values, (list, tuple)):
         for value in values:
             yield from _strings(value)
+
+
+class _OwnList(list[Any]):
+    """A list that the template has created."""
+
+
+@jinja2.pass_context  # prevents constant folding, which would make a plain list of it
+def _own_list(_: Any, items: Iterable[Any]) -> _OwnList:
+    return _OwnList(items)
+
+
+class _OwnLists(NodeTransformer):
+    """Makes each `[]` an `_OwnList`."""
+
+    def visit_List(self, node: jinja2.nodes.List) -> jinja2.nodes.Node:  # noqa: N802 - Jinja's interface
+        if node.items:
+            return self.generic_visit(node)
+        return jinja2.nodes.Filter(node, "own_list", [], [], None, None, lineno=node.lineno)
+
+
+class _Sandbox(ImmutableSandboxedEnvironment):
+    """Lets a template use its own lists as queues, as Kimi K2's does. The conversation stays immutable."""
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        return (isinstance(obj, _OwnList) and attr in ("append", "pop")) or super().is_safe_attribute(obj, attr, value)
 
 
 class _GenerationTag(Extension):

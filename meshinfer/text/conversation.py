@@ -6,7 +6,8 @@ same texts are arranged in a way that the template knows, with the smallest chan
 
 | step            | change                                                                                    |
 |-----------------|-------------------------------------------------------------------------------------------|
-| `system_first`  | system messages are joined to one at the start                                            |
+| `system_first`  | leading system messages are joined; later ones become text where they stand, so that the  |
+|                 | prompt before them stays in the prefix cache                                              |
 | `alternating`   | also, messages of one role in a row are joined, a user begins, and what a user adds to a  |
 |                 | function's result becomes a part of it                                                    |
 | `system_in_user`| also, the system text begins the first user message                                       |
@@ -14,13 +15,16 @@ same texts are arranged in a way that the template knows, with the smallest chan
 Then the same steps are tried with the text before a call as a part of the reasoning, because gpt-oss writes only one of
 them. Conversations with tools have a further form, in which calls and results are text (`tool_calls.rendering`).
 
-Many templates drop a later system message without an error. That counts as a rejection too.
+Many templates drop a message or a call without an error, or move a later system message to the start. That counts as a
+rejection too. If every arrangement loses something, the one that loses least is used.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 from meshinfer.base.errors import BadInput
@@ -30,6 +34,7 @@ Message = dict[str, Any]
 
 _SEPARATOR = "\n\n"
 _SYSTEM_ROLES = ("system", "developer")
+_PROBE_WORD = re.compile(r"probe\d+x\d*x")
 _REASONING_FIELDS = ("reasoning_content", "thinking", "reasoning")
 
 
@@ -44,37 +49,65 @@ def render_adapted(render: Callable[[list[Message]], str], forms: Sequence[list[
         BadInput: it accepts none. This is its error for the conversation as it is.
     """
     refusal: BadInput | None = None
-    incomplete: str | None = None
+    best: tuple[int, str] | None = None
     for arranged in _arrangements(forms):
         try:
             rendered = render(arranged)
         except BadInput as error:
             refusal = refusal or error
             continue
-        if not _drops_later_system(render, arranged):
+        if not (loss := _loss(render, arranged)):
             return rendered
-        incomplete = incomplete or rendered
-    if incomplete is not None:
-        return incomplete
+        if best is None or loss < best[0]:
+            best = loss, rendered
+    if best is not None:
+        return best[1]
     assert refusal is not None, "there is at least one arrangement"
     raise refusal
 
 
-def _drops_later_system(render: Callable[[list[Message]], str], messages: Sequence[Message]) -> bool:
-    """Whether the template leaves out a system message after the first message.
+def _loss(render: Callable[[list[Message]], str], messages: Sequence[Message]) -> int:
+    """The characters that the template leaves out, plus one if it moves a system message.
 
-    A first one that it drops stays dropped, as in all programs that use the template.
+    Templates trim and escape texts, so this renders a copy with one word for each text and each call.
     """
-    later = [index for index, message in enumerate(messages) if index and message.get("role") == "system"]
-    if not later:
-        return False
-    probes = {index: f"\U0010f000{index}\U0010f001" for index in later}
-    probed = [{**message, "content": probes.get(index, message["content"])} for index, message in enumerate(messages)]
+    if len(messages) < 2:
+        return 0
+    originals: dict[str, Any] = {}
+    probed = [_probed(message, index, originals) for index, message in enumerate(messages)]
     try:
-        rendered = render(probed)
-    except BadInput:  # it reads the text
-        return False
-    return not all(probe in rendered for probe in probes.values())
+        places = {word[0]: word.start() for word in _PROBE_WORD.finditer(render(probed))}
+    except BadInput:  # it reads the texts
+        return 0
+    return _moves_system(probed, places) + sum(len(str(originals[word])) for word in originals.keys() - places.keys())
+
+
+def _moves_system(probed: Sequence[Message], places: Mapping[str, int]) -> bool:
+    """Whether a system message changes places with a turn, which defeats the prefix cache.
+
+    Mistral Nemo moves the first one to the last question. That is accepted in chats without tool calls.
+    """
+    if probed[0].get("role") in _SYSTEM_ROLES and not any(message.get("tool_calls") for message in probed):
+        probed = probed[1:]
+    shown = [message for message in probed if message["content"] in places]
+    is_system = [(places[message["content"]], message.get("role") in _SYSTEM_ROLES) for message in shown]
+    return [each for _, each in is_system] != [each for _, each in sorted(is_system)]
+
+
+def _probed(message: Message, index: int, originals: dict[str, Any]) -> Message:
+    """`message` with words for its text and its calls' arguments. Adds what each word replaces to `originals`."""
+    out = dict(message)
+    if message["content"]:
+        out["content"] = f"probe{index}xx"
+        originals[out["content"]] = message["content"]
+    if calls := message.get("tool_calls"):
+        out["tool_calls"] = []
+        for number, call in enumerate(calls):
+            word, function = f"probe{index}x{number}x", call.get("function", call)
+            originals[word] = function
+            arguments = _json({"probe": word}) if isinstance(function.get("arguments"), str) else {"probe": word}
+            out["tool_calls"].append({**call, "function": {**function, "arguments": arguments}})
+    return out
 
 
 def for_template(message: Mapping[str, Any], *, knows_developer: bool) -> Message:
@@ -141,8 +174,15 @@ def _arrangements(forms: Sequence[list[Message]]) -> Iterator[list[Message]]:
 
 
 def _system_first(messages: list[Message]) -> list[Message]:
-    system = [message for message in messages if message.get("role") in _SYSTEM_ROLES]
-    others = [message for message in messages if message.get("role") not in _SYSTEM_ROLES]
+    system = list(takewhile(lambda message: message.get("role") in _SYSTEM_ROLES, messages))
+    others: list[Message] = []
+    for message in messages[len(system) :]:
+        if message.get("role") not in _SYSTEM_ROLES:
+            others.append(message)
+        elif others[-1].get("role") in ("user", "tool"):  # a new user turn would make templates drop earlier reasoning
+            others[-1] = {**others[-1], "content": _joined([others[-1], message])["content"]}
+        else:
+            others.append({"role": "user", "content": message["content"]})
     return [{**_joined(system), "role": "system"}, *others] if system else others
 
 
@@ -171,14 +211,15 @@ def system_in_user(messages: list[Message]) -> list[Message]:
 
 
 def _one_text_before_calls(messages: list[Message]) -> list[Message]:
-    out: list[Message] = []
-    for message in messages:
-        if message.get("tool_calls") and message.get("content") and message.get("thinking"):
-            thoughts = _SEPARATOR.join((message["thinking"], message["content"]))
-            out.append({**message, "thinking": thoughts, "reasoning_content": thoughts, "content": ""})
-        else:
-            out.append(message)
-    return out
+    return [with_text_as_reasoning(message) if message.get("thinking") else message for message in messages]
+
+
+def with_text_as_reasoning(message: Message) -> Message:
+    """`message` with the text beside its calls at the end of its reasoning, which Command R7B reads as `tool_plan`."""
+    if not (message.get("tool_calls") and message.get("content")):
+        return message
+    thoughts = _SEPARATOR.join(filter(None, (message.get("thinking"), message["content"])))
+    return {**message, **dict.fromkeys((*_REASONING_FIELDS, "tool_plan"), thoughts), "content": ""}
 
 
 def _joined(messages: Sequence[Message]) -> Message:

@@ -143,6 +143,11 @@ class TextSide:
         raise NotImplementedError
 
     @cached_property
+    def has_unknown_call_format(self) -> bool:
+        """Its template writes calls that no parser reads, so the model is asked for the common format."""
+        return False
+
+    @cached_property
     def reasoning_markers(self) -> tuple[str, str] | None:
         """The texts before and after this model's reasoning; None if it does not mark any in this way."""
         raise NotImplementedError
@@ -212,6 +217,7 @@ _FOR_ANSWERS = (
     "_special_text",
     "_token_bytes",
     "call_format",
+    "has_unknown_call_format",
     "reasoning_markers",
     "structural_markers",
     "turn_markers",

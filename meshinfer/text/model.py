@@ -52,14 +52,12 @@ from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import (
-    TokenizerFacts,
-    call_parser_name,
     function_template,
     tokenizer_defaults,
 )
 from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
-from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
-from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, INKLING, CallFormat
+from meshinfer.text.tool_calls.recognition import recognised_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
 from meshinfer.text.turn_markers import TurnMarkers, learn_markers
 from meshinfer.wire.images import IMAGE_MARK
@@ -176,29 +174,26 @@ class TextModel(TextSide):
     @cached_property
     def _turns_with_tools(self) -> ToolTurns:
         assert self._tool_template is not None
-        return (
-            self._turns
-            if self._tool_template is self._template
-            else ToolTurns(self._tool_template, self.call_format, self._template)
+        return ToolTurns(
+            self._tool_template, self.call_format, self._template, is_native=not self.has_unknown_call_format
         )
 
     def _turns_with_images(self, template: Template) -> tuple[ImageTemplate, ToolTurns]:
         shown = ImageTemplate(template, self._secret)
-        return shown, ToolTurns(shown, self.call_format, ImageTemplate(self._template or template, self._secret))
+        plain = ImageTemplate(self._template or template, self._secret)
+        return shown, ToolTurns(shown, self.call_format, plain, is_native=not self.has_unknown_call_format)
 
     @cached_property
     def call_format(self) -> CallFormat:
-        if INKLING.start in _Vocabulary(self._tokenizer):
-            return INKLING
-        source = self._tool_template.source if self._tool_template else ""
-        if not self._call_parser and (distinct := distinct_format(self._template_text)):
-            return distinct
-        parser = self._call_parser or call_parser_name(TokenizerFacts(source, _Vocabulary(self._tokenizer)))
-        if parser and (known := format_for(parser, source)):
-            return known
-        if self.answers_in_channels:
-            return HARMONY
-        return own_format(self._template_text) or COMMON_FORMAT
+        return self._native_format or COMMON_FORMAT
+
+    @cached_property
+    def has_unknown_call_format(self) -> bool:
+        return self._native_format is None
+
+    @cached_property
+    def _native_format(self) -> CallFormat | None:
+        return recognised_format(self._tool_template, _Vocabulary(self._tokenizer), self._call_parser)
 
     @cached_property
     def _template_text(self) -> str:

@@ -106,6 +106,11 @@ class TextProcess(TextSide):
         facts["_token_bytes"] = TokenBytes.from_table(facts["_token_bytes"])
         facts["call_format"] = msgspec.convert(facts["call_format"], CallFormat)
         vars(self).update(facts)
+        if self.has_unknown_call_format:
+            log.warning(
+                "the model in %s has an unknown tool-call format; it is prompted for the common one, which may be less reliable",
+                directory,
+            )
 
     def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
         return self._ask("render_chat", *arguments, **options)

@@ -49,10 +49,11 @@ def _conversation(*messages: str) -> list[dict[str, Any]]:
     ("template", "messages", "prompt"),
     [
         (ANY, ["s x", "u a", "s y", "u b"], "[system]x[user]a[system]y[user]b"),
-        (ONE_SYSTEM_FIRST, ["s x", "u a", "s y", "u b"], "[system]x\n\ny[user]a[user]b"),
-        (ONE_SYSTEM_FIRST, ["u a", "s y", "u b"], "[system]y[user]a[user]b"),
-        (DROPS_LATE_SYSTEM, ["s x", "u a", "s y"], "[system]x\n\ny[user]a"),
-        (ALTERNATING, ["s x", "u a", "s y", "u b"], "[system]x\n\ny[user]a\n\nb"),
+        (ONE_SYSTEM_FIRST, ["s x", "u a", "s y", "u b"], "[system]x[user]a\n\ny[user]b"),
+        (ONE_SYSTEM_FIRST, ["u a", "a b", "s y"], "[user]a[assistant]b[user]y"),
+        (DROPS_LATE_SYSTEM, ["s x", "u a", "s y"], "[system]x[user]a\n\ny"),
+        (ALTERNATING, ["s x", "u a", "s y", "u b"], "[system]x[user]a\n\ny\n\nb"),
+        (DROPS_LATE_SYSTEM, ["s x", "d y", "u a"], "[system]x\n\ny[user]a"),
         (ALTERNATING, ["a hi", "u a"], "[user][assistant]hi[user]a"),
         (ALTERNATING, ["u a", "a b", "a c", "u d"], "[user]a[assistant]b\n\nc[user]d"),
         (NO_SYSTEM, ["s x", "u a"], "[user]x\n\na"),
@@ -61,7 +62,7 @@ def _conversation(*messages: str) -> list[dict[str, Any]]:
         (PARTS_ONLY, ["u a", "a b"], "[user]a[assistant]b"),
         (ANY, ["d x", "u a"], "[system]x[user]a"),
         (ANY + "{# developer #}", ["d x", "u a"], "[developer]x[user]a"),
-        (ONE_DEVELOPER_FIRST, ["d x", "u a", "d y"], "[system]x\n\ny[user]a"),
+        (ONE_DEVELOPER_FIRST, ["d x", "u a", "d y"], "[system]x[user]a\n\ny"),
     ],
 )
 def test_every_ordinary_conversation_has_a_prompt(template: str, messages: list[str], prompt: str):

@@ -118,6 +118,9 @@ class OllamaModelsApi(Endpoints):
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
         template, tools = await trio.to_thread.run_sync(_templates, directory)
+        is_unknown = await trio.to_thread.run_sync(
+            _has_unknown_calls, directory, tools or template, abandon_on_cancel=True
+        )
         inserts = await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
         return JSONResponse(
@@ -126,7 +129,8 @@ class OllamaModelsApi(Endpoints):
                 "parameters": f"num_ctx {context}",
                 "template": template,
                 "details": details(card),
-                "model_info": model_info(card, context),
+                "model_info": model_info(card, context)
+                | ({"meshinfer.tool_call_format": "unknown"} if is_unknown else {}),
                 "capabilities": capabilities(template + tools, can_infill=inserts, of_card=card_capabilities(card)),
                 "modified_at": timestamp(self._started),
             }
@@ -194,6 +198,13 @@ def _templates(directory: Path) -> tuple[str, str]:
     """The chat template of a model, and the one for conversations with tools if it has another one."""
     sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
     return sources.chat or "", sources.tools or ""
+
+
+def _has_unknown_calls(directory: Path, template: str) -> bool:
+    from meshinfer.text.tool_calls.recognition import writes_unknown_calls  # noqa: PLC0415 - imports Jinja
+
+    parser = read_object(directory / "tokenizer_config.json").get("tool_parser_type")
+    return writes_unknown_calls(template, str(parser or ""))
 
 
 def _note(_pull: Pull, note: str) -> dict[str, Any]:

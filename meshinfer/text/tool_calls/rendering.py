@@ -5,7 +5,9 @@ Templates differ in what they support. A probe conversation determines that once
 | the template …              | what it gets                                                          |
 |-----------------------------|-----------------------------------------------------------------------|
 | does not show functions     | a system message that describes them, and how to call them            |
-| fails on their schemas      | the same                                                              |
+| has an unknown call format  | the same, with calls and results as text                              |
+| fails on their schemas      | simpler ones (`definitions`), or else that system message             |
+| drops text beside calls     | it as reasoning, or it is inserted, or it gets a message of its own   |
 | takes one call per message  | a message for each call, followed by its result (Llama)               |
 | wants arguments as text     | JSON text, and null for an empty content (DeepSeek)                   |
 | leaves out calls            | assistant messages with the calls as text, as the model writes them   |
@@ -19,16 +21,19 @@ Mistral's templates reject ids that are not nine letters and digits.
 from __future__ import annotations
 
 import json
+import re
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from itertools import count, takewhile
 from typing import Any, Literal
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.chat_template import Template
-from meshinfer.text.conversation import Message, render_adapted, system_in_user, with_json_arguments
+from meshinfer.text.conversation import Message, render_adapted, with_json_arguments, with_text_as_reasoning
+from meshinfer.text.tool_calls.definitions import adapted_tool
 from meshinfer.text.tool_calls.formats import CallFormat
 
 _Arrange = Callable[[list[Message]], list[Message]]
@@ -43,30 +48,48 @@ To call a function, write its name and its arguments in exactly this form:
 {example}
 The results come in the next message. Without a need for a function, answer as usual."""
 
+_CACHED_TOOLS = 512
+"""Agents send the same tools with each request. Adapting one takes up to four short renderings."""
+
+_TEXT_MESSAGES = {
+    "<|channel|>": ("<|start|>", "<|start|>assistant<|channel|>commentary<|message|>{}<|end|>"),
+    "<|content|>": ("<|begin|>", "<|begin|>assistant<|content|>{}<|end|>"),
+}
+"""gpt-oss and Solar write text and calls as separate messages. By a token of the template: how a message begins,
+and the form of the one with the text."""
+
 
 class ToolTurns:
     """Prepares conversations for one chat template."""
 
-    def __init__(self, template: Template, form: CallFormat, plain: Template | None = None) -> None:
-        """`form`: how the model writes calls. `plain`: its template for conversations without tools, if that is another one."""
+    def __init__(
+        self, template: Template, form: CallFormat, plain: Template | None = None, *, is_native: bool = True
+    ) -> None:
+        """`form`: how the model writes calls. `plain`: its template for conversations without tools, if that is another one.
+
+        Without `is_native`, the template has another format, and the model is asked for `form`.
+        """
         self._plain = plain or template
         self._template = template
         self._form = form
+        self._is_native = is_native
+        self._cached_tool = lru_cache(maxsize=_CACHED_TOOLS)(self._adapted_tool)
 
     def render(
         self, messages: list[Message], tools: Sequence[Any] | None, template_arguments: Mapping[str, Any] | None
     ) -> str:
         """The prompt for a conversation. Raises BadInput if the template accepts no form of it."""
+        plain = partial(self._plain.render, template_arguments=template_arguments)
+        if tools and not self._is_native:
+            return render_adapted(plain, [self._described(self._as_text(messages), tools)])
         forms, shown = self.prepare(messages, tools)
+        template = self._call_style[0] if len(forms) > 1 else self._template
         try:
-            return render_adapted(
-                partial(self._template.render, tools=shown, template_arguments=template_arguments), forms
-            )
+            return render_adapted(partial(template.render, tools=shown, template_arguments=template_arguments), forms)
         except BadInput:
             if tools:  # it may fail on their schemas
                 with suppress(BadInput):
-                    render = partial(self._plain.render, template_arguments=template_arguments)
-                    return render_adapted(render, [self._described(self._as_text(messages), tools)])
+                    return render_adapted(plain, [self._described(self._as_text(messages), tools)])
             raise
 
     def prepare(
@@ -76,12 +99,19 @@ class ToolTurns:
         choices = [messages]
         if any(message.get("role") == "tool" or message.get("tool_calls") for message in messages):
             messages = _with_ids_of_kimi(messages) if self._form.parser == "kimi_k2" else messages
-            choices = [self._arrange(messages), self._as_text(messages)]
+            arrange = self._call_style[1]
+            choices = [arrange(messages), arrange(_orphans_as_text(messages)), self._as_text(messages)]
         if tools and self._shows_tools == "never":
             return [self._described(each, tools) for each in choices], None
         if tools and self._shows_tools == "in a system message":
             choices = [_with_system_message(each) for each in choices]
+        with suppress(RecursionError):  # the template then refuses the schema
+            tools = tools and [self._cached_tool(json.dumps(tool)) for tool in tools]
         return choices, tools
+
+    def _adapted_tool(self, definition: str) -> Any:
+        chat = _PROBE[:1] if self._shows_tools == "always" else [_NO_TEXT, *_PROBE[:1]]
+        return adapted_tool(json.loads(definition), partial(_rendered, self._template, chat))
 
     @cached_property
     def _shows_tools(self) -> Literal["always", "in a system message", "never"]:
@@ -98,19 +128,33 @@ class ToolTurns:
                 return arrange
         return self._as_text
 
+    @cached_property
+    def _call_style(self) -> tuple[Template, _Arrange]:
+        """The template and the arrangement that also keep the text beside calls, in this turn and in later ones."""
+        plain, arrange = self._template, self._arrange
+        in_one_turn = [(_TextInserter(plain, self._form), arrange), (plain, self._with_calls_in_text)]
+        styles: list[tuple[Template, _Arrange]] = [
+            (plain, arrange),
+            (plain, lambda messages: arrange(list(map(with_text_as_reasoning, messages)))),
+            *([] if self._form.is_first else in_one_turn),  # such a format allows no text before a call
+            # Last, because it shows the model a turn that ends before its calls.
+            (plain, lambda messages: arrange(_text_apart(messages))),
+        ]
+        turn = [_PROBE[0], {**_PROBE[1], "content": "probe_5"}, *_PROBE[2:]]
+        later = [*turn, {"role": "assistant", "content": "probe"}, _PROBE[0]]
+        for template, style in styles:
+            prompts = (_rendered(template, style(chat)) for chat in (turn, later))
+            if all(f"probe_{number}" in prompt for prompt in prompts for number in range(1, 6)):
+                return template, style
+        return plain, arrange
+
     def _described(self, messages: list[Message], tools: Sequence[Any]) -> list[Message]:
         """`messages` with the functions in the first system message."""
         lines = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
         example = self._form.write([("function_name", {"argument": "value"})])
         text = _DESCRIPTION.format(tools=lines, example=example)
         first, *others = _with_system_message(messages)
-        described = [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
-        return system_in_user(described) if self._drops_system else described
-
-    @cached_property
-    def _drops_system(self) -> bool:
-        rendered = _rendered(self._plain, [{"role": "system", "content": "probe_0"}, *_PROBE[:1]])
-        return "probe" in rendered and "probe_0" not in rendered
+        return [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
 
     # --- calls and results as text --------------------------------------------------------------
 
@@ -119,9 +163,7 @@ class ToolTurns:
 
     def _as_text(self, messages: list[Message]) -> list[Message]:
         return [
-            {"role": "user", "content": f"<tool_response>\n{message['content']}\n</tool_response>"}
-            if message.get("role") == "tool"
-            else self._call_in_text(message)
+            _result_as_text(message) if message.get("role") == "tool" else self._call_in_text(message)
             for message in messages
         ]
 
@@ -130,11 +172,47 @@ class ToolTurns:
             return message
         functions = [call.get("function", call) for call in message["tool_calls"]]
         calls = self._form.write((function["name"], _object(function.get("arguments"))) for function in functions)
+        if self._form.parameters is None:  # templates drop all before this tag; in JSON, the escape means the same
+            calls = calls.replace("</think>", r"<\/think>")
         plain = {key: value for key, value in message.items() if key != "tool_calls"}
         return {**plain, "content": "\n".join(filter(None, (message.get("content"), calls)))}
 
 
-_PROBE_TOOL: Mapping[str, Any] = {
+class _TextInserter:
+    """Wraps a template that drops the text beside calls, and inserts it where the model wrote it."""
+
+    def __init__(self, template: Template, form: CallFormat) -> None:
+        self.source = template.source
+        self._template = template
+        known = (entry for sign, entry in _TEXT_MESSAGES.items() if sign in self.source)
+        self._start, self._message = next(known, (form.start, "{}"))
+        # Marks the name of a message's first call. It is removed later, so a client that knew it could join a special token.
+        self._mark = f"x{secrets.token_hex(16)}x"
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+    ) -> str:
+        marked, texts = list(messages), dict[str, str]()
+        for index, message in enumerate(messages):
+            if message.get("tool_calls") and message["content"]:
+                first, *others = message["tool_calls"]
+                function = {**first.get("function", first), "name": f"{self._mark}{index}x{_name(first)}"}
+                marked[index] = {**message, "content": "", "tool_calls": [{**first, "function": function}, *others]}
+                texts[str(index)] = self._message.format(message["content"])
+        rendered = self._template.render(marked, tools=tools, template_arguments=template_arguments)
+        parts = re.split(rf"{self._mark}(\d+)x", rendered)
+        for at in range(1, len(parts), 2):
+            before, start, after = parts[at - 1].rpartition(self._start)
+            text = texts.pop(parts[at], "")  # results may repeat the name
+            parts[at - 1] = before + (text if start else "") + start + after
+        return "".join(parts[::2])
+
+
+PROBE_TOOL: Mapping[str, Any] = {
     "type": "function",
     "function": {
         "name": "probe_a",
@@ -165,10 +243,10 @@ _PROBE: list[Message] = [
 ]
 
 
-def _rendered(template: Template, messages: list[Message]) -> str:
+def _rendered(template: Template, messages: list[Message], tool: Any = PROBE_TOOL) -> str:
     """The prompt for `messages`; empty if the template rejects them."""
     try:
-        return template.render(messages, tools=[_PROBE_TOOL])
+        return template.render(messages, tools=[tool])
     except BadInput:
         return ""
 
@@ -176,6 +254,13 @@ def _rendered(template: Template, messages: list[Message]) -> str:
 def written_calls(template: Template) -> str:
     """A conversation with calls, as the template writes it; empty if it rejects that."""
     return _rendered(template, _PROBE)
+
+
+def probe_calls(template: Template, form: CallFormat) -> list[tuple[str, str, str]]:
+    """Prompts with a call of `PROBE_TOOL`, each partitioned at its argument. Empty if the template writes no calls."""
+    chat = _with_ids_of_kimi(_PROBE) if form.parser == "kimi_k2" else _PROBE
+    chats = (chat, _one_call_each(chat), _with_text_arguments(chat))
+    return [prompt.partition("probe_1") for each in chats if "probe_1" in (prompt := _rendered(template, each))]
 
 
 _NO_TEXT: Message = {"role": "system", "content": ""}
@@ -205,6 +290,31 @@ def _with_ids_of_kimi(messages: list[Message]) -> list[Message]:
     return out
 
 
+def _result_as_text(message: Message) -> Message:
+    return {"role": "user", "content": f"<tool_response>\n{message['content']}\n</tool_response>"}
+
+
+def _orphans_as_text(messages: list[Message]) -> list[Message]:
+    """Clients that shorten a conversation may keep a result without its call."""
+    ids = {call.get("id") for message in messages for call in message.get("tool_calls") or ()}
+    return [
+        _result_as_text(message)
+        if message.get("role") == "tool" and message.get("tool_call_id") not in ids
+        else message
+        for message in messages
+    ]
+
+
+def _text_apart(messages: list[Message]) -> list[Message]:
+    out: list[Message] = []
+    for message in messages:
+        if message.get("tool_calls") and message["content"]:
+            out += {"role": "assistant", "content": message["content"]}, {**message, "content": ""}
+        else:
+            out.append(message)
+    return out
+
+
 def _one_call_each(messages: list[Message]) -> list[Message]:
     out: list[Message] = []
     results: dict[str, Message] = {}
@@ -213,7 +323,7 @@ def _one_call_each(messages: list[Message]) -> list[Message]:
         if len(calls) > 1:
             results = {result["tool_call_id"]: result for result in _results_after(messages, index)}
             for number, call in enumerate(calls):
-                out.append({**message, "tool_calls": [call], **({"content": ""} if number else {})})
+                out.append({**({"role": "assistant", "content": ""} if number else message), "tool_calls": [call]})
                 if call["id"] in results:
                     out.append(results[call["id"]])
         elif message.get("role") != "tool" or results.get(message["tool_call_id"]) is not message:

@@ -1,0 +1,128 @@
+"""Adapts a tool's definition to a chat template that fails on its schema, or leaves out parts of it. Pure.
+
+Many templates translate schemas into a notation of their own, and know only the commonest keywords.
+
+| the template …                      | gets                                                            |
+|-------------------------------------|-----------------------------------------------------------------|
+| shows everything                    | the definition as it is                                         |
+| knows no `$ref` or optional types   | an equivalent schema without them                               |
+| still leaves out parts of arguments | also their JSON schemas, in the tool's description              |
+| still fails                         | only the arguments' types, and their schemas in the description |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+_Object = Mapping[str, Any]
+
+_UNIONS = ("anyOf", "oneOf", "allOf")
+_DEFINITIONS = ("$defs", "definitions")
+_TYPES = ("string", "number", "integer", "boolean", "array", "object")
+_MOST_REFERENCES = 64
+"""References that are inlined per tool. Without a limit, a schema could grow exponentially."""
+
+
+def adapted_tool(tool: Any, render: Callable[[Any], str]) -> Any:
+    """`tool` in a form that the template shows. `render` returns a prompt with one tool, or nothing if it fails."""
+    function = _mapping(_mapping(tool).get("function"))
+    if not function:
+        return tool
+
+    def lost(candidate: _Object) -> list[str] | None:
+        return _lost_arguments(candidate, lambda marked: render({**tool, "function": marked}))
+
+    if lost(function) == []:
+        return tool
+    given = _mapping(function.get("parameters"))
+    schema = {"type": "object", "properties": {}, **_simplified(given, given, (), iter(range(_MOST_REFERENCES)))}
+    definitions = {key: schema.pop(key) for key in _DEFINITIONS if key in schema}
+    arguments = _mapping(schema["properties"])
+    plain = {**function, "description": str(function.get("description") or ""), "parameters": schema}
+    if (names := lost(plain)) is None:
+        names = list(arguments)
+        plain["parameters"] = {**schema, "properties": {name: _only_type(arguments[name]) for name in names}}
+    rest = {key: schema[key] for key in _UNIONS if key in schema}
+    rest |= {"properties": {name: arguments[name] for name in names if name in arguments}} if names else {}
+    rest |= definitions if '"$ref"' in json.dumps(schema) else {}
+    if rest:
+        note = f"Its arguments also follow this JSON schema: {json.dumps(rest, ensure_ascii=False)}"
+        plain["description"] = f"{plain['description']} {note}".lstrip()
+    return {**tool, "function": plain}
+
+
+def _lost_arguments(function: _Object, render: Callable[[_Object], str]) -> list[str] | None:
+    """The arguments, and keywords beside them, of which the template leaves out a part; None if it fails."""
+    if not render(function):
+        return None
+    schema = _mapping(function.get("parameters"))
+    marked: dict[str, Any] = {}
+    wanted = {key: [key] for key in (*_UNIONS, "$ref") if key in schema}
+    for index, (name, argument) in enumerate(_mapping(schema.get("properties")).items()):
+        # The name proves nothing: Gemma 4 drops an argument named `description`, and writes that word elsewhere.
+        wanted[name] = []
+        marked[name] = _marked({**_mapping(argument), "description": name}, f"probe{index}x", wanted[name])
+    text = render({**function, "parameters": {**schema, "properties": marked}})
+    definitions = [key for key in _DEFINITIONS if key in schema]
+    return [
+        name
+        for name, words in wanted.items()
+        if not all(word in text for word in (words + definitions if "$ref" in words else words))
+    ]
+
+
+def _marked(schema: _Object, prefix: str, words: list[str]) -> _Object:
+    """`schema` with descriptions that no filter changes. Appends to `words` what a complete prompt contains."""
+    out = _with_children(schema, lambda child: _marked(child, prefix, words))
+    choices = out["enum"] if isinstance(out.get("enum"), list) else [out.get("const")]
+    names = [*_mapping(out.get("properties")), *choices]
+    words += [name for name in names if isinstance(name, str) and name.isascii() and name.isidentifier()]
+    words += [key for key in (*_UNIONS, "$ref") if key in out]
+    if out.get("description"):
+        out["description"] = f"{prefix}{len(words)}x"
+        words.append(out["description"])
+    return out
+
+
+def _simplified(schema: _Object, root: _Object, inside: tuple[str, ...], budget: Iterator[int]) -> _Object:
+    """`schema` with references inlined, except recursive ones, and `nullable` in place of unions with null."""
+    out = dict(schema)
+    reference = out.get("$ref")
+    if isinstance(reference, str) and reference.startswith("#/") and reference not in inside:
+        target = root
+        for key in reference.split("/")[1:]:
+            target = _mapping(target.get(key))
+        if target and next(budget, None) is not None:
+            del out["$ref"]
+            return _simplified({**target, **out}, root, (*inside, reference), budget)
+    for key in ("type", *_UNIONS):
+        if isinstance(choices := out.get(key), list):
+            others = [each for each in choices if each not in ("null", {"type": "null"})]
+            if len(others) == 1:
+                del out[key]
+                only = {"type": others[0]} if key == "type" else _mapping(others[0])
+                nullable = {"nullable": True} if len(choices) > 1 else {}
+                return _simplified({**only, **out, **nullable}, root, inside, budget)
+    return _with_children(out, lambda child: _simplified(child, root, inside, budget))
+
+
+def _with_children(schema: _Object, change: Callable[[_Object], _Object]) -> dict[str, Any]:
+    out = dict(schema)
+    for key, value in schema.items():
+        if key == "properties":
+            out[key] = {name: change(_mapping(child)) for name, child in _mapping(value).items()}
+        elif key in (*_UNIONS, "prefixItems") and isinstance(value, list):
+            out[key] = [change(_mapping(child)) for child in value]
+        elif key in ("items", "additionalProperties") and isinstance(value, Mapping):
+            out[key] = change(value)
+    return out
+
+
+def _only_type(schema: _Object) -> _Object:
+    return {"type": schema["type"] if schema.get("type") in _TYPES else "string", "description": ""}
+
+
+def _mapping(value: Any) -> _Object:
+    return value if isinstance(value, Mapping) else {}

@@ -1,0 +1,62 @@
+"""Recognises a model's tool-call format, and checks that the calls which its template writes are parsed back."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Container
+from datetime import datetime
+from functools import lru_cache
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.text.chat_template import ChatTemplate, Template
+from meshinfer.text.harmony import answers_in_channels
+from meshinfer.text.mlx_lm_files import TokenizerFacts, call_parser_name
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
+from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
+from meshinfer.text.tool_calls.parser import parse_calls
+from meshinfer.text.tool_calls.rendering import PROBE_TOOL, probe_calls, written_calls
+
+
+def recognised_format(template: Template | None, vocabulary: Container[str], parser: str | None) -> CallFormat | None:
+    """How a model writes calls; None if its template writes them in an unknown format.
+
+    `parser`: the parser of mlx-lm that the model's files name. It is trusted.
+    """
+    if INKLING.start in vocabulary:
+        return INKLING
+    source = template.source if template else ""
+    if parser and (named := format_for(parser, source)):
+        return named
+    text = source + written_calls(template) if template else ""
+    form = distinct_format(text) or format_for(call_parser_name(TokenizerFacts(source, vocabulary)) or "", source)
+    if form is None and answers_in_channels(vocabulary.__contains__):
+        return HARMONY
+    form = form or own_format(text) or COMMON_FORMAT
+    calls = probe_calls(template, form) if template else []
+    return form if not calls or any(_is_parsed(form, *call) for call in calls) else None
+
+
+@lru_cache(maxsize=32)
+def writes_unknown_calls(source: str, parser: str) -> bool:
+    """Whether the template `source` has an unknown format. Needs no tokenizer, which takes up to 300 MB."""
+    try:
+        template = ChatTemplate(source, {"bos_token": "", "eos_token": ""}, datetime.now)
+    except CorruptModel:  # requests report that
+        return False
+    # A template that writes calls contains the tokens that they need.
+    return recognised_format(template, source + written_calls(template), parser) is None
+
+
+def _is_parsed(form: CallFormat, before: str, value: str, after: str) -> bool:
+    """Whether the call around the argument `value` is parsed."""
+    if form.start not in before:
+        return False
+    # In some formats the markers also occur inside a call. Without an end marker, a call ends with a bracket.
+    starts = [found.end() for found in re.finditer(re.escape(form.start), before)][-3:]
+    ends = [found.start() for found in re.finditer(re.escape(form.end) or r"(?<=[\]})>])", after)][:4]
+    texts = (before[start:] + value + after[:end] for start in starts for end in ends)
+    calls = (call for text in texts for call in parse_calls(form, text, [PROBE_TOOL]))
+    return any(
+        call.name == PROBE_TOOL["function"]["name"] and value in json.loads(call.arguments).values() for call in calls
+    )
