@@ -123,8 +123,8 @@ class ChatTemplate:
         if len(source) > MAX_TEMPLATE_CHARS:
             raise CorruptModel(f"a chat template of {len(source)} characters", expected=f"at most {MAX_TEMPLATE_CHARS}")
         environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols])
-        environment.filters["tojson"] = _to_json
-        environment.filters["own_list"] = _own_list
+        filters: dict[str, Any] = {"tojson": _to_json, "own_list": _own_list}
+        environment.filters.update(filters)
         helpers: dict[str, Any] = {
             "range": environment.globals["range"],
             "joiner": environment.globals["joiner"],

@@ -95,9 +95,10 @@ def test_an_image_in_a_result_reaches_the_model_whatever_the_template_does(in_re
 
 
 def test_an_image_is_never_dropped_silently():
-    model = _model("{% for m in messages if m.role != 'system' %}{{ m.content }}{% endfor %}")
+    model = _model("{% for m in messages if m.role == 'user' %}{{ m.content }}{% endfor %}")
+    assert IMAGE_MARK in model.render_chat([_message("system", 0), _message("user", "a")])
     with pytest.raises(BadInput, match="leaves out a message with an image"):
-        model.render_chat([_message("system", 0), _message("user", "a")])
+        model.render_chat([_message("assistant", 0), _message("user", "a")])
 
 
 def test_text_after_an_image_is_tokenized_as_after_its_token():

@@ -16,13 +16,15 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from meshinfer.text.tool_calls.schemas import Schema
+
 _Object = Mapping[str, Any]
 
 _UNIONS = ("anyOf", "oneOf", "allOf")
 _DEFINITIONS = ("$defs", "definitions")
 _TYPES = ("string", "number", "integer", "boolean", "array", "object")
 _MOST_REFERENCES = 64
-"""References that are inlined per tool. Without a limit, a schema could grow exponentially."""
+"""References and unions that are resolved per tool. Without a limit, a schema could grow exponentially."""
 
 
 def adapted_tool(tool: Any, render: Callable[[Any], str]) -> Any:
@@ -86,26 +88,24 @@ def _marked(schema: _Object, prefix: str, words: list[str]) -> _Object:
     return out
 
 
-def _simplified(schema: _Object, root: _Object, inside: tuple[str, ...], budget: Iterator[int]) -> _Object:
+def _simplified(schema: _Object, root: _Object, inside: tuple[_Object, ...], budget: Iterator[int]) -> _Object:
     """`schema` with references inlined, except recursive ones, and `nullable` in place of unions with null."""
-    out = dict(schema)
-    reference = out.get("$ref")
-    if isinstance(reference, str) and reference.startswith("#/") and reference not in inside:
-        target = root
-        for key in reference.split("/")[1:]:
-            target = _mapping(target.get(key))
-        if target and next(budget, None) is not None:
-            del out["$ref"]
-            return _simplified({**target, **out}, root, (*inside, reference), budget)
-    for key in ("type", *_UNIONS):
-        if isinstance(choices := out.get(key), list):
-            others = [each for each in choices if each not in ("null", {"type": "null"})]
-            if len(others) == 1:
-                del out[key]
-                only = {"type": others[0]} if key == "type" else _mapping(others[0])
-                nullable = {"nullable": True} if len(choices) > 1 else {}
-                return _simplified({**only, **out, **nullable}, root, inside, budget)
-    return _with_children(out, lambda child: _simplified(child, root, inside, budget))
+    if any(key in schema for key in (*_UNIONS, "$ref")):
+        if schema in inside or next(budget, None) is None:
+            return schema
+        inside, choices = (*inside, schema), Schema(schema, root).choices
+        others = [choice.node for choice in choices if choice.kinds - {"null"}]
+        if len(others) == 1:
+            own = {"description": schema["description"]} if "description" in schema else {}
+            schema = {**others[0], **own, **({"nullable": True} if len(choices) > 1 else {})}
+    match schema.get("type"):
+        case [kind, "null"] | ["null", kind]:
+            schema = {**schema, "type": kind, "nullable": True}
+        case [kind]:
+            schema = {**schema, "type": kind}
+        case _:
+            pass
+    return _with_children(schema, lambda child: _simplified(child, root, inside, budget))
 
 
 def _with_children(schema: _Object, change: Callable[[_Object], _Object]) -> dict[str, Any]:

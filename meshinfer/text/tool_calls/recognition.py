@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container
 from datetime import datetime
 from functools import lru_cache
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.text.chat_template import ChatTemplate, Template
 from meshinfer.text.harmony import answers_in_channels
-from meshinfer.text.mlx_lm_files import TokenizerFacts, call_parser_name
+from meshinfer.text.mlx_lm_files import TokenizerFacts, Vocabulary, call_parser_name
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
 from meshinfer.text.tool_calls.parser import parse_calls
 from meshinfer.text.tool_calls.rendering import PROBE_TOOL, probe_calls, written_calls
 
 
-def recognised_format(template: Template | None, vocabulary: Container[str], parser: str | None) -> CallFormat | None:
+def recognised_format(template: Template | None, vocabulary: Vocabulary, parser: str | None) -> CallFormat | None:
     """How a model writes calls; None if its template writes them in an unknown format.
 
     `parser`: the parser of mlx-lm that the model's files name. It is trusted.
@@ -45,7 +44,8 @@ def writes_unknown_calls(source: str, parser: str) -> bool:
     except CorruptModel:  # requests report that
         return False
     # A template that writes calls contains the tokens that they need.
-    return recognised_format(template, source + written_calls(template), parser) is None
+    tokens = re.findall(r"<[^<>\s]+>|\[\w+\]", source + written_calls(template))
+    return recognised_format(template, dict.fromkeys(tokens, 0), parser) is None
 
 
 def _is_parsed(form: CallFormat, before: str, value: str, after: str) -> bool:

@@ -172,8 +172,8 @@ class ToolTurns:
             return message
         functions = [call.get("function", call) for call in message["tool_calls"]]
         calls = self._form.write((function["name"], _object(function.get("arguments"))) for function in functions)
-        if self._form.parameters is None:  # templates drop all before this tag; in JSON, the escape means the same
-            calls = calls.replace("</think>", r"<\/think>")
+        if self._form.parameters is None or self._form.parameters.quote is None:  # strings have escapes
+            calls = calls.replace("</think>", r"<\u002fthink>")  # templates drop all text before this tag
         plain = {key: value for key, value in message.items() if key != "tool_calls"}
         return {**plain, "content": "\n".join(filter(None, (message.get("content"), calls)))}
 

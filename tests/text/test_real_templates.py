@@ -1,0 +1,266 @@
+"""With each real chat template, prompts lose nothing, and what it writes is parsed back and allowed by grammars.
+
+Each test loops over the templates: as parameters, they would be downloaded whenever tests are collected.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from os.path import commonprefix
+from typing import Any
+
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.completion import TextAnswer
+from meshinfer.text.conversation import Message, for_template, with_json_arguments
+from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.tool_calls.recognition import writes_unknown_calls
+from meshinfer.wire.requests import Generated
+from meshinfer_testing.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names
+
+COMMAND_R_PLUS, FUNCTIONARY = "CohereForAI-c4ai-command-r-plus-tool_use", "meetkai-functionary-medium-v3.2"
+UNKNOWN_FORMATS = {COMMAND_R_PLUS, FUNCTIONARY, "GigaChat3-10B-A1.8B", "fireworks-ai-llama-3-firefunction-v2"}
+LLAMAS = [f"meta-llama-Llama-{version}-Instruct" for version in ("3.1-8B", "3.2-3B", "3.3-70B")]
+LLM_JP = "llm-jp-llm-jp-4.1-8b-thinking"
+EXCEPTIONS: Mapping[str, Mapping[str, str]] = {
+    "parse text": {FUNCTIONARY: "its unknown format begins a text with the recipient `all`"},
+    "allow text": {FUNCTIONARY: "its unknown format begins a text with the recipient `all`"},
+    "parse remark": {
+        **dict.fromkeys(LLAMAS, "calls have no marker, so JSON after a text is text"),
+        **dict.fromkeys(("openai-gpt-oss-120b", LLM_JP), "the template writes the remark as reasoning"),
+        "muse-glimmer": "the template writes no remark, so there is no such turn to parse",
+    },
+    "allow code": {
+        "LFM2.5-VL": "the template does not escape strings",
+        "Reka-Edge": "the template escapes non-ASCII letters, which llguidance allows only unescaped",
+    },
+    "allow markup": {"LFM2.5-VL": "the template does not escape strings"},
+    "allow parallel": {LLM_JP: "it has <|end|> between calls, where gpt-oss ends its turn"},
+}
+"""For each check, the templates that fail it, and why."""
+
+Calls = Sequence[tuple[str, Mapping[str, Any]]]
+TEXT, NULL = {"type": "string"}, {"type": "null"}
+
+
+def _object(**properties: Any) -> dict[str, Any]:
+    return {"type": "object", "properties": properties}
+
+
+def _tool(name: str, parameters: Mapping[str, Any]) -> dict[str, Any]:
+    return {"type": "function", "function": {"name": name, "description": "KEEP_purpose", "parameters": parameters}}
+
+
+TOOLS = [
+    _tool("save", _object(body=TEXT, file=TEXT)),
+    _tool("grep", _object(count={"type": "integer"}, fold={"type": "boolean"}, word=TEXT)),
+    _tool("plan", _object(steps={"type": "array", "items": _object(done={"type": "boolean"}, title=TEXT)})),
+    _tool("find", _object(depth={"anyOf": [{"type": "integer"}, NULL]}, glob={"type": ["string", "null"]})),
+    _tool("mcp__my-clock__now", _object()),
+]
+START = [{"role": "system", "content": "KEEP_system"}, {"role": "user", "content": "KEEP_question"}]
+THOUGHT = "Let me think."
+
+
+def _says(role: str, content: str) -> Message:
+    return {"role": role, "content": content}
+
+
+def _assistant(content: str, calls: Calls, thought: str = "", ids: str = "call0000{index}") -> Message:
+    made = [
+        {"id": ids.format(name=name, index=index), "type": "function", "function": {"name": name, "arguments": values}}
+        for index, (name, values) in enumerate(calls)
+    ]
+    message = {**_says("assistant", content), "tool_calls": made or None, "reasoning": thought or None}
+    return for_template(message, knows_developer=False)
+
+
+class Family:
+    """A template with its text model."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.template = name, real_template(name)
+        self.model = real_text_model(self.template)
+        tokenizer, stop_ids = stand_in_tokenizer(self.template)
+        self.vocabulary = LLTokenizer(tokenizer.to_str(), eos_token=stop_ids[0], slices=[])
+        self.switches = {thinks: {"enable_thinking": thinks} for thinks in (False, True)}
+        if name == "tencent-Hy3":
+            self.switches[True] = {"reasoning_effort": "high"}
+        self.prompt_ids = {
+            thinks: self.model.render_chat(START, tools=TOOLS[:1], template_arguments=switch)
+            for thinks, switch in self.switches.items()
+        }
+
+    def prompt(self, messages: Sequence[Message], tools: Sequence[Any] | None = TOOLS[:1]) -> str:
+        return self.model.prompt_text(self.model.render_chat(messages, tools=tools))
+
+    def completion(self, content: str, calls: Calls, *, thinks: bool) -> str:
+        """What the model generates after START: the turn that its template writes, or else the one that it is asked for."""
+        model, head = self.model, self.model.prompt_text(self.prompt_ids[thinks])
+        ids = "functions.{name}:{index}" if model.call_format.parser == "kimi_k2" else "call0000{index}"
+        message = _assistant(content, calls, THOUGHT * thinks, ids)
+        forms = (message, {**with_json_arguments(message), "content": content or None})
+        turns = () if calls and model.has_unknown_call_format else (self._turn(head, form, thinks) for form in forms)
+        text = next((turn for turn in turns if content in turn and all(name in turn for name, _ in calls)), None)
+        if text is None:
+            text = content + (model.call_format.write(calls) if calls else "")
+        elif len(calls) == 1 and self.name.endswith("R1-Distill-Llama-8B"):  # it closes only after a second call
+            text += model.call_format.closing
+        end = model.reasoning_markers[1] if model.reasoning_markers else ""
+        if model.begins_reasoning(self.prompt_ids[thinks]) and end not in text:
+            return THOUGHT + end + text
+        return text.removeprefix(end) if head.endswith(end) else text
+
+    def _turn(self, head: str, message: Message, thinks: bool) -> str:
+        whole, variables = "", {**self.switches[thinks], "add_generation_prompt": False}
+        with suppress(BadInput):
+            whole = self.template.render([*START, message], tools=TOOLS[:1], template_arguments=variables)
+        words = [re.findall(r"(?s)<[^<>]*>|.", text.rpartition(START[-1]["content"])[2]) for text in (head, whole)]
+        text = "".join(words[1][len(commonprefix(words)) :])  # noqa: RUF071 - no paths
+        for stop_id in self.model.stop_token_ids:
+            text = text.partition(self.model.special_name(stop_id))[0]
+        # Inkling's message for an empty content, and ends of turns that also occur inside one.
+        return re.sub(r"<\|content_text\|><\|end_message\|><\|message_model\|>|<\|(end|message_sep)\|>\s*$", "", text)
+
+
+@cache
+def _families() -> list[Family]:
+    families = [Family(name) for name in template_names()]
+    assert len(families) >= 76
+    return families
+
+
+def _check_all(name: str, check: Callable[[Family], None]) -> None:
+    failures: dict[str, str] = {}
+    for family in _families():
+        try:
+            check(family)
+        except (AssertionError, BadInput) as error:
+            failures[family.name] = str(error)
+    excepted = EXCEPTIONS.get(name, {})
+    problems = [f"{each}: {failure}" for each, failure in failures.items() if each not in excepted]
+    problems += [f"{each} passes: remove it from EXCEPTIONS" for each in excepted if each not in failures]
+    if problems:
+        pytest.fail("\n".join(problems), pytrace=False)
+
+
+# --- prompts --------------------------------------------------------------------------------------
+
+TASK = [
+    *START,
+    _assistant("KEEP_remark1", [("save", {"body": "KEEP_value1"}), ("save", {"body": "KEEP_value2 </think>"})]),
+    _says("tool", "KEEP_result1"),
+    _says("tool", "KEEP_result2"),
+    _assistant("KEEP_remark2", [("save", {"body": "KEEP_value3"})], THOUGHT),
+    _says("tool", "KEEP_result3"),
+]
+NEXT = [_says("assistant", "KEEP_answer"), _says("user", "KEEP_thanks")]
+RULES = [_says("developer", "KEEP_rule1"), _says("system", "KEEP_rule2")]
+TREE = _object(KEEP_leaf={"enum": ["KEEP_choice"]}, child={"$ref": "#/$defs/Tree"})
+SCHEMAS = [
+    _tool("a", {**_object(tree={"$ref": "#/$defs/Tree"}), "$defs": {"Tree": TREE}}),
+    _tool("b", _object(x={"anyOf": [_object(KEEP_optional=TEXT), NULL]}, y={"oneOf": [_object(KEEP_one=TEXT), TEXT]})),
+    _tool("c", _object(KEEP_types={"type": ["string", "integer", "null"]}, KEEP_untyped={}, KEEP_any=True)),
+    _tool("d", _object(description={**TEXT, "description": "KEEP_keyword"}, items={"type": "array"})),
+    _tool("e", _object(rows={"type": "array", "items": _object(cell={**TEXT, "description": "KEEP_nested"})})),
+    {"type": "function", "function": {"name": "KEEP_bare"}},
+]
+CONVERSATIONS = {
+    "task": (TASK, TOOLS[:1]),
+    "next question": ([*TASK, *NEXT], TOOLS[:1]),
+    "no tools": (TASK, None),
+    "several system messages": ([*RULES, *START], TOOLS[:1]),
+    "later system messages": ([*TASK, RULES[0], *NEXT, RULES[1]], TOOLS[:1]),
+    "result without a call": ([*START, *TASK[4:], NEXT[1]], TOOLS[:1]),
+    "schemas": (START, SCHEMAS),
+}
+
+
+@pytest.mark.parametrize("case", CONVERSATIONS)
+def test_prompts_lose_nothing(case: str):
+    messages, tools = CONVERSATIONS[case]
+
+    def check(family: Family) -> None:
+        prompt = family.prompt(messages, tools)
+        assert [word for word in re.findall(r"KEEP_\w+", str((messages, tools))) if word not in prompt] == []
+        if tools:
+            generic = "You can call functions to help"
+            assert (generic in prompt) == (generic in family.model.prompt_text(family.prompt_ids[False]))
+
+    _check_all(case, check)
+
+
+def test_prompts_of_a_task_extend_each_other():
+    def check(family: Family) -> None:
+        last = family.prompt([*TASK, *RULES])
+        for earlier in (START, TASK[:5], TASK):
+            prefix = family.prompt(earlier).partition(earlier[-1]["content"])[0]
+            assert last[: len(prefix)] == prefix
+
+    _check_all("prefix", check)
+
+
+def test_unknown_formats_are_recognised_and_replaced():
+    unknown = [family for family in _families() if family.model.has_unknown_call_format]
+    assert {family.name for family in unknown} == UNKNOWN_FORMATS
+    for family in {*unknown, *{each.model.call_format.parser: each for each in _families()}.values()}:
+        assert writes_unknown_calls(family.template.source, "") == (family in unknown), family.name
+    for family in unknown:
+        assert re.findall(r'<tool_call>\n{"name": "(\w+)', family.prompt(TASK)) == ["function_name", *["save"] * 3]
+
+
+# --- completions ----------------------------------------------------------------------------------
+
+TURNS: Mapping[str, tuple[str, Calls]] = {
+    "text": ('{"title": "x"}', []),
+    "code": ("", [("save", {"body": '\n  while x["é"] < 2:\n\tputs("\\n") \n\n', "file": "2.50"})]),
+    "markup": ("", [("save", {"body": '<b>\n<parameter name="k">v</parameter>\n</b>', "file": '{"k": 1}'})]),
+    "scalars": ("", [("grep", {"count": 3, "fold": False, "word": "042"})]),
+    "nested": ("", [("plan", {"steps": [{"done": True, "title": " 1\n"}, {"title": "7"}]})]),
+    "unions": ("", [("find", {"depth": 2, "glob": "  2.50"})]),
+    "no arguments": ("", [("mcp__my-clock__now", {})]),
+    "parallel": ("", [("save", {"body": "a"}), ("grep", {"word": "b"})]),
+    "remark": ("One moment.", [("save", {"body": "a"})]),
+}
+
+
+@pytest.mark.parametrize("case", TURNS)
+def test_turns_are_parsed_back(case: str):
+    content, calls = TURNS[case]
+
+    def check(family: Family) -> None:
+        for thinks, prompt_ids in family.prompt_ids.items():
+            text = family.completion(content, calls, thinks=thinks)
+            answer = TextAnswer(family.model, (), prompt_ids=prompt_ids, tools=TOOLS)
+            tokens = enumerate(family.model.encode_text(text, add_special=False))
+            deltas = [*(answer.push(Generated(*token)) for token in tokens), answer.finish()]
+            found = [(call.name, json.loads(call.arguments)) for delta in deltas for call in delta.tool_calls]
+            assert json.dumps(found) == json.dumps(calls), repr(text)
+            assert "".join(delta.text for delta in deltas).strip() == content, repr(text)
+            assert "".join(delta.reasoning for delta in deltas).strip() == THOUGHT * (THOUGHT in text), repr(text)
+
+    _check_all(f"parse {case}", check)
+
+
+@pytest.mark.parametrize("case", [case for case in TURNS if case != "remark"])
+def test_grammars_allow_turns(case: str):
+    content, calls = TURNS[case]
+    tools = [tool for tool in TOOLS if tool["function"]["name"] in dict(calls)]
+    wanted = {"tools": tools} if calls else {"text": grammar_of("json_schema", json.dumps(_object(title=TEXT)))}
+
+    def check(family: Family) -> None:
+        model = family.model
+        for thinks, prompt_ids in family.prompt_ids.items():
+            matcher = LLMatcher(family.vocabulary, answer_grammar(model, prompt_ids, **wanted), log_level=0)
+            ids = list(model.encode_text(family.completion(content, calls, thinks=thinks).rstrip(), add_special=False))
+            assert model.prompt_text(ids[matcher.try_consume_tokens(ids) :]) == ""
+            assert matcher.is_accepting() or any(matcher.validate_tokens([stop]) for stop in model.stop_token_ids)
+
+    _check_all(f"allow {case}", check)
