@@ -229,6 +229,8 @@ TURNS: Mapping[str, tuple[str, Calls]] = {
     "parallel": ("", [("save", {"body": "a"}), ("grep", {"word": "b"})]),
     "remark": ("One moment.", [("save", {"body": "a"})]),
 }
+WITH_REASONING = ("text", "scalars", "remark")
+"""Turns that are also tried after reasoning. The others differ only inside their calls."""
 
 
 @pytest.mark.parametrize("case", TURNS)
@@ -236,7 +238,8 @@ def test_turns_are_parsed_back(case: str):
     content, calls = TURNS[case]
 
     def check(family: Family) -> None:
-        for thinks, prompt_ids in family.prompt_ids.items():
+        for thinks in {False, case in WITH_REASONING}:
+            prompt_ids = family.prompt_ids[thinks]
             text = family.completion(content, calls, thinks=thinks)
             answer = TextAnswer(family.model, (), prompt_ids=prompt_ids, tools=TOOLS)
             tokens = enumerate(family.model.encode_text(text, add_special=False))
@@ -257,7 +260,8 @@ def test_grammars_allow_turns(case: str):
 
     def check(family: Family) -> None:
         model = family.model
-        for thinks, prompt_ids in family.prompt_ids.items():
+        for thinks in {False, case in WITH_REASONING}:
+            prompt_ids = family.prompt_ids[thinks]
             matcher = LLMatcher(family.vocabulary, answer_grammar(model, prompt_ids, **wanted), log_level=0)
             ids = list(model.encode_text(family.completion(content, calls, thinks=thinks).rstrip(), add_special=False))
             assert model.prompt_text(ids[matcher.try_consume_tokens(ids) :]) == ""
