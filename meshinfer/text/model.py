@@ -51,10 +51,7 @@ from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
-from meshinfer.text.mlx_lm_files import (
-    function_template,
-    tokenizer_defaults,
-)
+from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
 from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, INKLING, CallFormat
 from meshinfer.text.tool_calls.recognition import recognised_format

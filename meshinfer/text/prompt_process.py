@@ -27,6 +27,7 @@ from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
 from meshinfer.text.tokenizer import vocabulary_difference
+from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.large_values import STEP_BYTES, pack, receive_value, send_packed
 
 IDLE_SECONDS = 3600.0
@@ -63,7 +64,11 @@ class _PromptServer:
         if name == "breaker_bits":  # its argument is the key of a cache
             arguments = [tuple(each) for each in arguments]
         try:
-            others = {"load": self._load, "vocabulary_difference": vocabulary_difference}
+            others = {
+                "load": self._load,
+                "vocabulary_difference": vocabulary_difference,
+                "writes_unknown_calls": writes_unknown_calls,
+            }
             return pack(("result", (others.get(name) or getattr(self._model, name))(*arguments, **options)))
         except PromptTooLong as error:
             return pack(("too long", (error.tokens, error.most_tokens)))

@@ -169,6 +169,12 @@ class TextProcesses:
         return TextProcess(directory, process if process and process.is_alive else None)
 
 
+@lru_cache(maxsize=64)
+def writes_unknown_calls(source: str, parser: str) -> bool:
+    """As `recognition.writes_unknown_calls`, in another process."""
+    return "tool_calls" in source and PromptProcess().ask("writes_unknown_calls", source, parser)
+
+
 def vocabulary_difference(one: Path, other: Path) -> str:
     """As `tokenizer.vocabulary_difference`, in another process."""
     return _difference(one, other, tokenizer_time(one), tokenizer_time(other))

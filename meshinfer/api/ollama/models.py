@@ -40,6 +40,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
+from meshinfer.text.text_process import writes_unknown_calls
 from meshinfer.topology.placement import LLAMA_ENGINE
 
 VERSION = "0.40.0"
@@ -64,6 +65,8 @@ class OllamaModelsApi(Endpoints):
     def __init__(self, backend: Backend, settings: Settings, started: int) -> None:
         """`started` is Unix time in seconds. It is used as date of the models, which is unknown."""
         self._backend, self._settings, self._started = backend, settings, started
+        self._template_checks = trio.CapacityLimiter(2)
+        """Each takes a process, and some clients ask about all models at once."""
 
     @route("GET", "/api/version")
     async def _version(self, request: Request) -> Response:
@@ -119,7 +122,7 @@ class OllamaModelsApi(Endpoints):
         directory = await self._backend.text_directory(model_id)
         template, tools = await trio.to_thread.run_sync(_templates, directory)
         is_unknown = await trio.to_thread.run_sync(
-            _has_unknown_calls, directory, tools or template, abandon_on_cancel=True
+            _has_unknown_calls, directory, tools or template, abandon_on_cancel=True, limiter=self._template_checks
         )
         inserts = await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
@@ -201,8 +204,6 @@ def _templates(directory: Path) -> tuple[str, str]:
 
 
 def _has_unknown_calls(directory: Path, template: str) -> bool:
-    from meshinfer.text.tool_calls.recognition import writes_unknown_calls  # noqa: PLC0415 - imports Jinja
-
     parser = read_object(directory / "tokenizer_config.json").get("tool_parser_type")
     return writes_unknown_calls(template, str(parser or ""))
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from datetime import datetime
-from functools import lru_cache
+from datetime import UTC, datetime
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.text.chat_template import ChatTemplate, Template
@@ -36,11 +35,10 @@ def recognised_format(template: Template | None, vocabulary: Vocabulary, parser:
     return form if not calls or any(_is_parsed(form, *call) for call in calls) else None
 
 
-@lru_cache(maxsize=32)
 def writes_unknown_calls(source: str, parser: str) -> bool:
     """Whether the template `source` has an unknown format. Needs no tokenizer, which takes up to 300 MB."""
     try:
-        template = ChatTemplate(source, {"bos_token": "", "eos_token": ""}, datetime.now)
+        template = ChatTemplate(source, {"bos_token": "", "eos_token": ""}, lambda: datetime(2026, 1, 1, tzinfo=UTC))
     except CorruptModel:  # requests report that
         return False
     # A template that writes calls contains the tokens that they need.
