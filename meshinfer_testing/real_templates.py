@@ -5,7 +5,6 @@ Their tokenizers are too large to fetch. A stand-in has a token for each byte, a
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
@@ -105,19 +104,3 @@ def real_text_model(template: str | ChatTemplate) -> TextModel:
     template = real_template(template) if isinstance(template, str) else template
     tokenizer, stop_ids = stand_in_tokenizer(template)
     return TextModel(tokenizer, template, _NAMED_TOKENS, stop_ids, None, "0123456789abcdef")
-
-
-def write_real_text(directory: Path, name: str, *, max_context_tokens: int = 4096) -> Path:
-    """Create `directory` with the files from which `TextModel.load` makes such a model, and return it."""
-    directory.mkdir(parents=True, exist_ok=True)
-    template = real_template(name)
-    tokenizer, stop_ids = stand_in_tokenizer(template)
-    tokenizer.save(str(directory / "tokenizer.json"))
-    objects = {
-        "config.json": {"model_type": "tiny", "max_position_embeddings": max_context_tokens},
-        "generation_config.json": {"eos_token_id": stop_ids},
-        "tokenizer_config.json": {**_NAMED_TOKENS, "chat_template": template.source},
-    }
-    for file, value in objects.items():
-        (directory / file).write_text(json.dumps(value), encoding="utf-8")
-    return directory
