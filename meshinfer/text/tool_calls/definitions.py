@@ -16,7 +16,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from meshinfer.text.tool_calls.schemas import Schema
+from meshinfer.text.tool_calls.schemas import ValueSchema
 
 _Object = Mapping[str, Any]
 
@@ -93,7 +93,7 @@ def _simplified(schema: _Object, root: _Object, inside: tuple[_Object, ...], bud
     if any(key in schema for key in (*_UNIONS, "$ref")):
         if schema in inside or next(budget, None) is None:
             return schema
-        inside, choices = (*inside, schema), Schema(schema, root).choices
+        inside, choices = (*inside, schema), ValueSchema(schema, root).choices
         others = [choice.node for choice in choices if choice.kinds - {"null"}]
         if len(others) == 1:
             own = {"description": schema["description"]} if "description" in schema else {}
