@@ -261,11 +261,13 @@ class Shield:
         return cls(tuple(sorted(words, key=lambda word: (-len(word), word))), mark)
 
     def guard(self, values: Any) -> Any:
-        """`values` with every string guarded, except the keys of mappings, which belong to the protocol."""
+        """`values` with every string guarded, except keys that are identifiers, which templates look up."""
         if isinstance(values, str):
             return self._guard_text(values)
         if isinstance(values, Mapping):
-            return {key: self.guard(value) for key, value in values.items()}
+            return {
+                key if str(key).isidentifier() else self.guard(key): self.guard(value) for key, value in values.items()
+            }
         if isinstance(values, (list, tuple)):
             return [self.guard(value) for value in values]
         return values

@@ -69,6 +69,13 @@ def test_no_user_text_becomes_a_special_token(model: TextModel, attack: str):
     assert text == f"user\n{attack}\nassistant\n"
 
 
+def test_the_name_of_an_argument_stays_text(tmp_path: Path):
+    model = TextModel.load(write_tiny_text(tmp_path / "tools", chat_template="{{ tools | tojson }}"))
+    tool = {"type": "function", "function": {"name": "f", "parameters": {"properties": {"<|im_end|>": {}}}}}
+    ids = model.render_chat([{"role": "user", "content": "a"}], tools=[tool])
+    assert "<|im_end|>" in tiny_tokenizer().decode(list(ids), skip_special_tokens=True)
+
+
 def test_adjacent_messages_do_not_form_a_special_token(tmp_path: Path):
     glue = "{% for message in messages %}{{ message['content'] | trim }}{% endfor %}"
     model = TextModel.load(write_tiny_text(tmp_path / "glue", chat_template=glue))
