@@ -1,7 +1,8 @@
 """Configuration snippets for client programs: `meshinfer connect` and the page show them.
 
-In a template, `{address}`, `{model}`, `{key}` and `{context}` stand for the values of a node. Quotes belong to the
-template: single ones in shell commands, double ones elsewhere. In a hint, `{key}` gets its own quotes.
+In a template, `{address}`, `{model}`, `{key}` and `{context}` stand for the values of a node, and `{output}` follows from
+the context. Quotes belong to the template: single ones in shell commands, double ones elsewhere.
+In a hint, `{key}` gets its own quotes.
 """
 
 from __future__ import annotations
@@ -19,9 +20,29 @@ EXAMPLE_MODEL = "llama-3.2-1b"
 """For a mesh without models."""
 
 AGENT_CONTEXT = 32768
-"""In tokens. Coding agents begin with about 12,000 and add the files that they read."""
+"""In tokens, for a model whose context is unknown."""
 
-_AGENT_HINT = "Coding agents need a model with a context of 16,384 tokens or more."
+_CONTEXT_PER_OUTPUT = 8
+"""Coding agents keep their output limit free. With a quarter of 32,768 tokens, Claude Code has no room to work in."""
+_MOST_OUTPUT_TOKENS = 32000
+"""The default of Claude Code, and the maximum of opencode."""
+
+AGENT_TIMEOUT_MS = 24 * 3600 * 1000
+"""A CPU can take hours for a long prompt. The node itself ends a request that makes no progress."""
+
+CLAUDE_VARIABLES: Mapping[str, str] = {
+    "API_TIMEOUT_MS": str(AGENT_TIMEOUT_MS),
+    "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(AGENT_TIMEOUT_MS),  # by default it gives up after ten minutes of pings
+    "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1",  # a retry without a stream would get no pings
+}
+"""What Claude Code needs on a slow mesh. Codex and opencode wait as long as heartbeats arrive."""
+
+_AGENT_HINT = "Coding agents need a model with a context of 32,768 tokens or more."
+
+
+def output_limit(context_tokens: int) -> int:
+    """The longest response that a coding agent should ask for, in tokens."""
+    return min(_MOST_OUTPUT_TOKENS, -(-context_tokens // _CONTEXT_PER_OUTPUT))
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +73,8 @@ class Client:
 
     def lines(self, values: Mapping[str, str]) -> str:
         """The template with the values of a node."""
+        context = values.get("context", "")
+        values = {"output": str(output_limit(int(context) if context.isdecimal() else AGENT_CONTEXT)), **values}
         return _filled(self.template, {name: self._quoted(value) for name, value in values.items()})
 
     def advice(self, values: Mapping[str, str]) -> str:
@@ -67,14 +90,15 @@ class Client:
 
 
 def _filled(template: str, values: Mapping[str, str]) -> str:
-    return re.sub(r"\{(address|model|key|context)\}", lambda found: values[found[1]], template)
+    return re.sub(r"\{(address|model|key|context|output)\}", lambda found: values[found[1]], template)
 
 
 def page_module() -> str:
     """The table as a JavaScript module, for each shell: the browser may be on another system than the node."""
     shells: tuple[Shell, ...] = ("sh", "powershell")
     table = {shell: [asdict(client.for_shell(shell)) for client in CLIENTS.values()] for shell in shells}
-    return f"export const CLIENTS = {json.dumps(table)};\n"
+    limit = f"(context) => Math.min({_MOST_OUTPUT_TOKENS}, Math.ceil(context / {_CONTEXT_PER_OUTPUT}))"
+    return f"export const CLIENTS = {json.dumps(table)};\nexport const outputLimit = {limit};\n"
 
 
 CLIENTS: Mapping[str, Client] = {
@@ -185,14 +209,21 @@ console.log(text);""",
         "sh",
         """export ANTHROPIC_BASE_URL='{address}' ANTHROPIC_AUTH_TOKEN='{key}'
 export ANTHROPIC_MODEL='{model}' ANTHROPIC_DEFAULT_HAIKU_MODEL='{model}'
-export CLAUDE_CODE_MAX_CONTEXT_TOKENS={context}
-claude""",
-        f"In one step: meshinfer launch claude. {_AGENT_HINT}",
+export ANTHROPIC_DEFAULT_SONNET_MODEL='{model}' ANTHROPIC_DEFAULT_OPUS_MODEL='{model}'
+export CLAUDE_CODE_MAX_CONTEXT_TOKENS={context} CLAUDE_CODE_MAX_OUTPUT_TOKENS={output}
+"""
+        + "".join(f"export {name}={value}\n" for name, value in CLAUDE_VARIABLES.items())
+        + "claude",
+        "In one step: meshinfer launch claude. It needs a model with a context of 65,536 tokens or more.",
         windows_template="""$env:ANTHROPIC_BASE_URL = '{address}'
 $env:ANTHROPIC_AUTH_TOKEN = '{key}'
 $env:ANTHROPIC_MODEL = $env:ANTHROPIC_DEFAULT_HAIKU_MODEL = '{model}'
+$env:ANTHROPIC_DEFAULT_SONNET_MODEL = $env:ANTHROPIC_DEFAULT_OPUS_MODEL = '{model}'
 $env:CLAUDE_CODE_MAX_CONTEXT_TOKENS = '{context}'
-claude""",
+$env:CLAUDE_CODE_MAX_OUTPUT_TOKENS = '{output}'
+"""
+        + "".join(f"$env:{name} = '{value}'\n" for name, value in CLAUDE_VARIABLES.items())
+        + "claude",
     ),
     "codex": Client(
         "Codex",
@@ -220,7 +251,7 @@ wire_api = "responses\"""",
     "meshinfer": {
       "npm": "@ai-sdk/openai-compatible",
       "options": { "baseURL": "{address}/v1", "apiKey": "{key}" },
-      "models": { "{model}": { "limit": { "context": {context}, "output": 8192 } } }
+      "models": { "{model}": { "limit": { "context": {context}, "output": {output} } } }
     }
   }
 }""",

@@ -38,7 +38,7 @@ def connect(
             expected=f"one of {', '.join(CLIENTS)}",
             do="most other programs have a setting for an OpenAI-compatible server: `meshinfer connect open-webui`",
         )
-    from meshinfer.cli.launch import models_to_use
+    from meshinfer.cli.launch import CODING_AGENTS, models_to_use, warn_of_short_context
 
     url = agent_url(api, home)
     chosen = mesh_model(url, api_key, model) if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
@@ -50,3 +50,5 @@ def connect(
     out.print(known.lines(values), soft_wrap=True)
     if known.hint:
         err.print(f"\n{known.advice(values)}", soft_wrap=True)
+    if agent := CODING_AGENTS.get(client.lower()):
+        warn_of_short_context(agent, url, api_key, chosen, context)

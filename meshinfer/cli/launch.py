@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
+from meshinfer.api.clients import CLAUDE_VARIABLES, output_limit
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities, usable_context
@@ -23,11 +24,10 @@ from meshinfer.system.programs import find_program, program_command, user_shell
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-_LEAST_CONTEXT = 16384
-"""Tokens. The first request of a coding agent has up to 12,000."""
-
-_ANSWER_TOKENS = 8192
-"""Longest response that opencode asks for. It keeps as much of the context free."""
+_CODING_MODELS = {"qwen3-coder-next": 24, "qwen3-coder-30b-a3b": 96, "qwen3.5-9b": 32, "qwen3.5-4b": 32}
+"""Models of the catalogue with tool calls and a long context, largest first, with their KiB of KV cache per token."""
+_MEMORY_PER_FILE_BYTE = 1.25
+"""For the runners, and for the GGUF form, which can be a tenth larger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,8 @@ class CodingAgent:
     program: str
     install: str
     start: Callable[[Served], Start]
+    least_context_tokens: int = 32768
+    """Its first prompt, what it keeps free, and about 20,000 tokens to work in."""
 
 
 def _claude(served: Served) -> Start:
@@ -63,6 +65,8 @@ def _claude(served: Served) -> Start:
         "ANTHROPIC_BASE_URL": served.address,
         **{f"ANTHROPIC_{name}": served.model for name in models},
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(served.context_tokens),
+        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(output_limit(served.context_tokens)),
+        **CLAUDE_VARIABLES,
         **dict.fromkeys(elsewhere, ""),
     }
     # Variables in the user's settings.json would replace those of the process. The key stays out of the arguments, which
@@ -91,7 +95,7 @@ def _codex(served: Served) -> Start:
 
 def _opencode(served: Served) -> Start:
     model = f"meshinfer/{served.model}"
-    limit = {"context": served.context_tokens, "output": min(_ANSWER_TOKENS, served.context_tokens // 4)}
+    limit = {"context": served.context_tokens, "output": output_limit(served.context_tokens)}
     images = {"attachment": True, "modalities": {"input": ["text", "image"], "output": ["text"]}}
     provider = {
         "npm": "@ai-sdk/openai-compatible",
@@ -104,7 +108,7 @@ def _opencode(served: Served) -> Start:
 
 
 CODING_AGENTS: Mapping[str, CodingAgent] = {
-    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", _claude),
+    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", _claude, 65536),
     "codex": CodingAgent("codex", "npm install -g @openai/codex", _codex),
     "opencode": CodingAgent("opencode", "npm install -g opencode-ai", _opencode),
 }
@@ -148,11 +152,10 @@ def launch(
         install = known.install.replace("npm ", "npm.cmd ", 1) if user_shell() == "powershell" else known.install
         raise _NotInstalled(f"{known.program} is not installed", do=f"install it with `{install}`")
     url = agent_url(api, home)
-    chosen = mesh_model(url, api_key, model) if model else _only_model(url, api_key)
+    chosen = mesh_model(url, api_key, model) if model else _only_model(url, api_key, known)
     served = _served(url, api_key, chosen, context)
     err.print(f"Starting {known.program} with {served.model} and a context of {served.context_tokens} tokens.")
-    if served.context_tokens < _LEAST_CONTEXT:
-        err.print(f"This context may be too short for its first request: {_LEAST_CONTEXT} suffice.", style="yellow")
+    warn_of_short_context(known, url, api_key, served.model, served.context_tokens)
     start = known.start(served)
     command = program_command(program, [*start.arguments, *(arguments or ())])
     try:
@@ -169,10 +172,42 @@ def models_to_use(url: str, api_key: str) -> list[str]:
     return loaded or sorted({each["id"] for each in get(url, api_key, "/v1/models")["data"]} - others)
 
 
-def _only_model(url: str, api_key: str) -> str:
+def warn_of_short_context(agent: CodingAgent, url: str, api_key: str, model: str, context_tokens: int) -> None:
+    """If the context is too short for the coding agent, say so, and name a remedy that suits the mesh."""
+    least = agent.least_context_tokens
+    if context_tokens >= least:
+        return
+    if (usable_context(url, api_key, model) or 0) >= least:
+        remedy = "Leave out --context"
+    elif better := _coding_model(url, api_key, least, instead_of=model):
+        remedy = f"{better} should fit this mesh: `meshinfer pull {better}`, then add `--model {better}`"
+    else:
+        remedy = "Free some memory or add a laptop, for a model with a longer context"
+    cause = f"A context of {context_tokens} tokens is too short for {agent.program}, which needs {least} for most tasks"
+    err.print(f"{cause}. {remedy}.", style="yellow", soft_wrap=True)
+
+
+def _coding_model(url: str, api_key: str, context_tokens: int, instead_of: str = "") -> str | None:
+    """The alias of the largest model for coding agents that the mesh's memory holds with this context."""
+    from meshinfer.models.catalogue import FORMS, alias_of
+
+    try:
+        nodes = get(url, api_key, "/topology")["nodes"].values()
+    except MeshinferError:  # advice must not prevent the start
+        return None
+    memory_bytes = sum(node["memory_bytes"] for node in nodes if not node["leaving"])
+    for alias, cache_kib in _CODING_MODELS.items():
+        needed_bytes = FORMS[alias][0].size_bytes * _MEMORY_PER_FILE_BYTE + cache_kib * 1024 * context_tokens
+        if needed_bytes <= memory_bytes and alias != alias_of(instead_of):
+            return alias
+    return None
+
+
+def _only_model(url: str, api_key: str, agent: CodingAgent) -> str:
     found = models_to_use(url, api_key)
     if not found:
-        raise UnknownModel("the mesh has no model", do="get one, for example with `meshinfer pull qwen3-30b-a3b`")
+        alias = _coding_model(url, api_key, agent.least_context_tokens) or [*_CODING_MODELS][-1]
+        raise UnknownModel("the mesh has no model", do=f"get one, for example with `meshinfer pull {alias}`")
     if len(found) > 1:
         raise BadInput("several models could be used", expected=f"--model with one of {', '.join(found)}")
     return found[0]

@@ -25,6 +25,7 @@ import trio
 from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.caches.store import BlockStore
+from meshinfer.engine.interface import Sampler
 from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
@@ -125,6 +126,8 @@ class FakeFabric:
         """Factors on the duration of steps on throttled nodes."""
         self.recurrent_models: set[str] = set()
         """Ids of the models whose caches cannot be truncated."""
+        self.sampler: Sampler | None = None
+        """Chooses the tokens instead of the exact engine."""
         self.block_stores: dict[NodeId, BlockStore] = {}
         """Each node's prefix cache on disk. It outlives the node's agent."""
         self._listeners: dict[int, FakeRunner] = {}
@@ -432,6 +435,7 @@ class FakeRunner:
         self._stage = TimedStage(
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
+        self._stage.sampler = self._fabric.sampler or self._stage.sampler
         if self._stage.vision:
             self._stage.vision = ExactEncoder(self._encode)
         if store := self._fabric.block_stores.get(self.node_id):

@@ -63,6 +63,7 @@ def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, ag
     assert seen["environment"]["ANTHROPIC_BASE_URL"] == agent.url
     assert seen["environment"]["ANTHROPIC_MODEL"] == "their/model"
     assert seen["environment"]["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] == "20000"
+    assert "too short for claude" in started.stderr
     assert seen["environment"]["ANTHROPIC_API_KEY"] == ""
 
 
@@ -142,6 +143,27 @@ def test_connect_fills_in_the_values_of_the_node(name: str, agent: ScriptedAgent
         assert "$env:" in result.stdout or "curl.exe" in result.stdout
     elif language == "sh":
         subprocess.run(["sh", "-n"], input=result.stdout, text=True, check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "context", "gib", "remedy"),
+    [
+        ("claude", 40960, 16, "pull qwen3-coder-30b-a3b"),
+        ("claude", 40960, 6, "pull qwen3.5-9b"),
+        ("opencode", 8192, 1, "add a laptop"),
+        ("codex", 40960, 6, ""),
+    ],
+)
+def test_a_short_context_gets_a_remedy_that_fits(name: str, context: int, gib: int, remedy: str, agent: ScriptedAgent):
+    says_loaded(agent, loaded("their/model"))
+    agent.says("/models", {"models": [{"model_id": "their/model", "context_length": context}]})
+    agent.says("/topology", {"nodes": {node: {"memory_bytes": gib * 2**30, "leaving": False} for node in "ab"}})
+
+    result = CliRunner().invoke(app, ["connect", name, "--api", agent.url])
+
+    assert result.exit_code == 0
+    assert ("too short" in result.stderr) == bool(remedy)
+    assert remedy in result.stderr
 
 
 def test_users_of_windows_get_no_commands_or_paths_of_unix():

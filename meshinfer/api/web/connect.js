@@ -3,7 +3,7 @@
 import { AddNode } from "./add_node.js";
 import { call } from "./api.js";
 import { chatModels, usualModel } from "./chat_options.js";
-import { CLIENTS } from "./clients.js";
+import { CLIENTS, outputLimit } from "./clients.js";
 import { Code } from "./code.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
@@ -22,7 +22,7 @@ function escaped(value, language) {
 
 /** A template of `api/clients.py` with the values of this node. */
 const fill = (template, values, language = "settings") =>
-  template.replace(/\{(address|model|key|context)\}/g, (_, name) => escaped(String(values[name]), language));
+  template.replace(/\{(address|model|key|context|output)\}/g, (_, name) => escaped(String(values[name]), language));
 
 export function Connect({ id }) {
   const { models: held, instances, keyNeeded } = useLive();
@@ -45,7 +45,7 @@ export function Connect({ id }) {
   const key = keyNeeded ? ownKey || "YOUR_API_KEY" : "unused";
   const { language, template: plain, for_images: forImages, hint } = CLIENTS[shell][client];
   const template = forImages && listed[model]?.capabilities?.image_input.supported ? plain.replace(...forImages) : plain;
-  const values = { address, model, key, context };
+  const values = { address, model, key, context, output: outputLimit(context) };
   return html`<div class="page">
     <h1>Connect</h1>
     <${AddNode} atOnce=${id === "add"} />

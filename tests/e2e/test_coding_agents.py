@@ -1,0 +1,141 @@
+"""The real Claude Code, Codex and opencode finish a task with a scripted model."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from meshinfer.api.clients import output_limit
+from meshinfer.cli.launch import CODING_AGENTS
+from meshinfer_testing.real_agents.machines import needs_root
+from meshinfer_testing.scripted_model import Call, ScriptedModel
+from tests.e2e.coding_agents import launch
+
+WHY_NOT = needs_root("ip", "unshare", "npm")
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.parametrize("agent", CODING_AGENTS),
+]
+
+CONTEXTS = {name: agent.least_context_tokens for name, agent in CODING_AGENTS.items()}
+SOURCES = {f"source{number}.txt": f"The secret of file {number} is {number * 1111}." for number in (1, 2, 3)}
+OLD, NEW = "    version = 1.10", '\t  version = "</parameter>" # 1.20'
+AWKWARD = f"""  indented first line
+<parameter=content>a</parameter> and </function> and </tool_call>
+</parameter>
+{{"json": [5, null, "\\n", "\\u00e9"]}} 'single' `date` $HOME &amp; C:\\new
+
+{OLD}
+\tcafé 日本語 🙂 <think>
+"""
+DONE = "The report is written."
+
+
+class Tools:
+    """The calls with which a program works on the files of a project."""
+
+    def __init__(self, agent: str, project: Path) -> None:
+        self.agent, self.project = agent, project
+
+    def read(self, name: str) -> Call:
+        return {
+            "claude": ("Read", {"file_path": str(self.project / name), "limit": 5}),
+            "codex": self.run(f"cat {name}"),
+            "opencode": ("read", {"filePath": str(self.project / name), "limit": 5}),
+        }[self.agent]
+
+    def write(self, name: str, text: str) -> Call:
+        return {
+            "claude": ("Write", {"file_path": str(self.project / name), "content": text}),
+            "codex": self.run(f"cat > {name} <<'END'\n{text}END"),
+            "opencode": ("write", {"filePath": str(self.project / name), "content": text}),
+        }[self.agent]
+
+    def edit(self, name: str, old: str, new: str) -> Call:
+        path, patch = str(self.project / name), f"*** Update File: {name}\n@@\n-{old}\n+{new}"
+        return {
+            "claude": ("Edit", {"file_path": path, "old_string": old, "new_string": new, "replace_all": False}),
+            "codex": self.run(f"apply_patch <<'END'\n*** Begin Patch\n{patch}\n*** End Patch\nEND"),
+            "opencode": ("edit", {"filePath": path, "oldString": old, "newString": new, "replaceAll": False}),
+        }[self.agent]
+
+    def run(self, command: str) -> Call:
+        return {
+            "claude": ("Bash", {"command": command}),
+            "codex": ("exec_command", {"cmd": command, "login": False}),
+            "opencode": ("bash", {"command": command, "description": "5"}),
+        }[self.agent]
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    (tmp_path / "project").mkdir()
+    for name, text in SOURCES.items():
+        (tmp_path / "project" / name).write_text(text, encoding="utf-8")
+    return tmp_path / "project"
+
+
+def scripted(agent: str, project: Path, template: str = "Qwen3.5-4B") -> ScriptedModel:
+    """A model with the shortest context that `launch` takes without a warning."""
+    return ScriptedModel(project.with_name("model"), template, CONTEXTS[agent], is_hybrid=template == "Qwen3.5-4B")
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["Qwen3.5-4B", *(pytest.param(each, marks=pytest.mark.slow) for each in ("Qwen3-Coder", "Qwen-Qwen3-0.6B"))],
+)
+async def test_a_whole_task_is_exact_and_uses_the_prefix_cache(agent: str, template: str, project: Path):
+    model, tools = scripted(agent, project, template), Tools(agent, project)
+    first, *others = map(tools.read, SOURCES)
+    model.script = [
+        model.completion("I read the sources.", first),
+        model.completion("", *others),
+        model.completion("", tools.write("report.txt", AWKWARD)),
+        model.completion("One line is wrong.", tools.edit("report.txt", OLD, NEW)),
+        model.completion("", tools.run("cp report.txt copy.txt && expr 123456 + 111111")),
+        model.completion(DONE),
+    ]
+
+    assert DONE in await launch(agent, model, project)
+
+    turns = list(model.turns.values())
+    assert len(turns) == 6
+    for name in ("report.txt", "copy.txt"):
+        assert (project / name).read_bytes() == AWKWARD.replace(OLD, NEW).encode()
+    assert all(result in turns[-1].prompt for result in (*SOURCES.values(), "234567"))
+    assert turns[0].cached_tokens == 0
+    assert min(turn.cached_tokens / len(before.request.prompt_ids) for before, turn in pairwise(turns)) >= 0.9
+    if agent != "codex":  # it has no output limit
+        assert turns[0].request.max_new_tokens == output_limit(CONTEXTS[agent])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["output_limit", "malformed"])
+async def test_a_broken_call_writes_nothing_and_the_task_goes_on(agent: str, damage: str, project: Path):
+    model, tools = scripted(agent, project), Tools(agent, project)
+    begun = model.completion("", tools.write("broken.txt", "first line\nsecond line\nHERE\n")).partition("HERE")[0]
+    model.script = [
+        begun + ("1234567\n" * 100 if damage == "output_limit" else "</tool_call>"),
+        model.completion("", tools.write("report.txt", AWKWARD)),
+        model.completion(DONE),
+    ]
+    model.most_new_tokens = 500
+
+    output = await launch(agent, model, project)
+
+    assert not (project / "broken.txt").exists()
+    assert DONE in output
+    assert (project / "report.txt").read_bytes() == AWKWARD.encode()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1600)
+async def test_a_prefill_of_over_ten_minutes_is_not_repeated(agent: str, project: Path):
+    model = scripted(agent, project)
+    model.script = [model.completion(DONE)]
+
+    assert DONE in await launch(agent, model, project, prefill_seconds=630)
+    assert len(model.turns) == 1
