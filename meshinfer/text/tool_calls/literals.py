@@ -24,7 +24,7 @@ MOST_NESTED = 64
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 _SCALAR, _KEY = re.compile(r"[\w.+-]*"), re.compile(r'[^{}\[\],:"<]*')
-_ESCAPES = dict(zip("\"'\\/bfnrt", "\"'\\/\b\f\n\r\t", strict=True))
+_ESCAPES = dict(zip('"\\/bfnrt', '"\\/\b\f\n\r\t', strict=True))
 _HEX_DIGITS = {'"': {"u": 4}, "'": {"u": 4, "x": 2, "U": 8}}
 """The numeric escapes of JSON and of Python."""
 
@@ -145,9 +145,9 @@ class Literals:
         cursor = self._cursor
         cursor.position += 1
         letter = yield from cursor.peek()
-        if letter in _ESCAPES:
+        if letter in _ESCAPES or letter == quote:
             cursor.position += 1
-            return _ESCAPES[letter]
+            return _ESCAPES.get(letter, letter)
         if length := _HEX_DIGITS[quote].get(letter):
             digits = (yield from cursor.peek(1 + length))[1:]
             if re.fullmatch(f"[0-9a-fA-F]{{{length}}}", digits) and int(digits, 16) <= sys.maxunicode:

@@ -24,7 +24,7 @@ Definitions = Sequence[Mapping[str, Any]]
 """The functions of a request in OpenAI's format."""
 
 _NAME = re.compile(r"""[^\n<>"'\[\]{}`]*""")
-_NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function"), ("arguments", "parameters", "args")
+_NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function"), ("arguments", "parameters", "args", "input")
 _ID_KEYS = ("id", "tool_call_id", "type")
 _NAMESPACE = "functions."
 
@@ -277,8 +277,9 @@ class CallScanner:
                 self._begin(fields[key])
 
         yield from literals.series("{}", field)
-        misplaced = (fields.keys() - {"name", "arguments", *_ID_KEYS}) & self._begin(self._name).properties.keys()
-        if misplaced or not (self._is_marked or "arguments" in fields):
+        others = fields.keys() - {"name", "arguments", *_ID_KEYS}
+        misplaced = others & self._begin(self._name).properties.keys()
+        if misplaced or ("arguments" not in fields and (others or not self._is_marked)):
             raise Malformed
         self._write_whole(fields.get("arguments"))
 

@@ -15,7 +15,8 @@ decided by what follows a closing tag:
 | any of these, but the value has opened such a tag itself  | ends, unless a later tag ends it surely  |
 | anything else                                             | goes on                                  |
 
-Text after an uncertain end is held back until the end is known.
+Where tags stand in lines of their own, one in the middle of a line is never sure. Text after an uncertain end is held
+back until the end is known.
 """
 
 from __future__ import annotations
@@ -48,10 +49,11 @@ class TaggedArguments:
         self, cursor: TextCursor, form: CallFormat, schema: ValueSchema, call_ends: Callable[[], Scan[Certainty]]
     ) -> None:
         assert form.parameters is not None
+        self._call_start = form.bare_start or form.start
         self._between_calls = form.after_arguments + form.between + form.before_name
         self._cursor, self._form, self._schema, self._call_ends = cursor, form.parameters, schema, call_ends
-        self._unbalanced: list[str] = []
-        """Values that open a tag and do not close it."""
+        self._doubtful: list[str] = []
+        """Values that leave a tag open, or contain what looks like their end."""
 
     def members(self, write: Write) -> Scan[None]:
         """Read all parameters, and write them as an object without its braces."""
@@ -72,8 +74,8 @@ class TaggedArguments:
             seen[key] = text
         # A value that lacks its own closing tag has swallowed the next parameter or call.
         form, missing = self._form, self._schema.properties.keys() - seen.keys()
-        signs = [*(f"\n{form.before_name}{key}{form.after_name[0]}" for key in missing), self._between_calls]
-        if any(sign in text for sign in signs for text in self._unbalanced):
+        signs = [*(f"{form.before_name}{key}{form.after_name[:2]}" for key in missing), self._between_calls]
+        if any(sign in text for sign in signs for text in self._doubtful):
             raise Malformed
 
     def _head(self) -> Scan[tuple[str, ValueSchema | None] | None]:
@@ -101,52 +103,70 @@ class TaggedArguments:
             return
         if form.has_cdata and (yield from cursor.markup("<![CDATA[")):
             closer = f"]]>{closer}"
-        is_on_own_line = form.after_name.endswith("\n") and (yield from cursor.take("\n"))
+        newline = "\r\n" if (yield from cursor.sees("\r\n")) else "\n"
+        if not (form.after_name.endswith("\n") and (yield from cursor.take(newline))):
+            newline = ""
         is_optional = not marked and not self._schema.requires(key)
         value = _Value(schema, write, is_python=form.python_constants, is_optional=is_optional)
-        yield from self._text(closer, seen, value.add, is_on_own_line=is_on_own_line)
+        yield from self._text(closer, newline, seen, value.add)
         value.close()
 
-    def _text(self, closer: str, seen: Collection[str], write: Write, *, is_on_own_line: bool) -> Scan[None]:
-        """Read a value up to the closing tag that ends it."""
-        cursor, form = self._cursor, self._form
+    def _text(self, closer: str, newline: str, seen: Collection[str], write: Write) -> Scan[None]:
+        """Read a value up to the closing tag that ends it. `newline` has followed its opening tag."""
+        cursor, form, start = self._cursor, self._form, self._cursor.position
         opener = "<![CDATA[" if closer.startswith("]]>") else form.opening_tag
-        with_line = f"\n{closer}" if form.after_value.startswith("\n") else ""
-        start, depth, held = cursor.position, 0, list[str]()
-        uncertain: int | None = None
-        out, is_balanced = write, False
-        while marker := (yield from cursor.seek(with_line, closer, opener, write=out)):
+        with_line = (newline or "\n") + closer if form.after_value.startswith("\n") else ""
+        opened: list[bool] = []  # for each open tag in the value, whether it begins a line
+        held, uncertain, is_remark, has_call = list[str](), 0, False, False
+        out, call = write, self._call_start
+        while marker := (yield from cursor.seek(with_line, closer, opener, call, write=out)):
+            begins_line = cursor.slice(cursor.position - 1, cursor.position) == "\n"
             cursor.position += len(marker)
             if marker == opener:
-                if is_balanced:  # the text was a remark between two calls
+                opened.append(begins_line)
+            elif marker == call:
+                if is_remark:
                     break
-                depth += 1
+                has_call = True
             else:
-                is_regular = not depth and (marker == with_line or not is_on_own_line)
-                ends = yield from cursor.ahead(self._ends_value(seen, is_regular=is_regular))
-                if ends == "surely" and not depth:
+                while newline and marker == with_line and opened and not opened[-1]:
+                    opened.pop()
+                is_regular = marker == with_line or not newline
+                is_quoted = not is_regular and (yield from cursor.peek()) not in ("\r", "\n")
+                ends = yield from cursor.ahead(self._call_ends())
+                is_nested = bool(opened) and (has_call or ends == "no")
+                if ends == "no" and (yield from cursor.ahead(self._sees_next(seen, is_regular and not opened))):
+                    ends = "surely"
+                if ends == "surely" and not is_nested and not is_quoted:
+                    if uncertain and opened and not is_remark:  # this tag ends a later parameter
+                        break
                     write("".join(held))
+                    self._note(start, opener, closer, is_doubtful=bool(held) and not has_call)
                     return
-                if ends != "no" and uncertain is None:
-                    uncertain, out, is_balanced = cursor.position, held.append, not depth
-                depth = max(0, depth - 1)
+                if ends != "no" and not uncertain:
+                    uncertain, out, is_remark = cursor.position, held.append, not is_nested and not is_quoted
+                del opened[-1:]
             out(marker)
-        if uncertain is None or not (marker or cursor.is_complete):
+        if not uncertain or not (marker or cursor.is_complete):
             raise Malformed
-        cursor.position, text = uncertain, cursor.slice(start, uncertain)
-        if text.count(opener) >= text.count(closer):
-            self._unbalanced.append(text)
+        cursor.position = uncertain
+        self._note(start, opener, closer, is_doubtful=False)
 
-    def _ends_value(self, seen: Collection[str], *, is_regular: bool) -> Scan[Certainty]:
-        """Whether the closing tag before the cursor ends a value. `is_regular`: it stands as the format writes it."""
+    def _note(self, start: int, opener: str, closer: str, *, is_doubtful: bool) -> None:
+        text = self._cursor.slice(start, self._cursor.position)
+        if is_doubtful or text.count(opener) >= text.count(closer):
+            self._doubtful.append(text)
+
+    def _sees_next(self, seen: Collection[str], is_regular: bool) -> Scan[bool]:
+        """Whether the next parameter follows a closing tag. `is_regular`: that tag stands as the format writes it."""
         cursor, form, declared = self._cursor, self._form, self._schema.properties
         is_regular = is_regular and (
             (yield from cursor.sees(f"\n{form.before_name}")) or (yield from cursor.sees(form.before_name))
         )
         if head := (yield from self._head()):
             is_expected = head[0] not in seen and (head[0] in declared or not declared)
-            return "surely" if is_expected or is_regular else "no"  # models also invent parameters
-        return (yield from self._call_ends())
+            return is_expected or is_regular  # models also invent parameters
+        return False
 
     def _elements(self, schema: ValueSchema, write: Write, depth: int, *, has_keys: bool) -> Scan[None]:
         """Read MiniMax M3's nested elements. A token precedes each tag, so a value cannot contain one."""
@@ -213,7 +233,7 @@ class _Value:
             return next((each for kind, each in empty.items() if kind in kinds), as_json(text))
         with suppress(Malformed):
             value = json.loads(whole_literal(bare))
-            is_whole = isinstance(value, float) and value.is_integer() and "number" not in kinds
+            is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 2**53 and "number" not in kinds
             return as_json(int(value) if is_whole else value)
         return as_json(text)
 

@@ -259,6 +259,15 @@ BARE = CALL.removeprefix("<tool_call>\n")
 A = [{"path": "a"}]
 
 
+@pytest.mark.parametrize("form", [QWEN, GLM, MINIMAX], ids=lambda form: form.parser)
+def test_code_may_quote_single_tags(form: CallFormat) -> None:
+    assert form.parameters is not None
+    opener, closer = form.parameters.opening_tag, form.parameters.after_value.strip()
+    end = closer + (form.after_arguments + form.closing).replace("\n", "")
+    values = [{"text": text} for text in (f"a = '{opener}'", f"b = '{closer}'", f"c = '{end}'\nd = '{opener}'\n")]
+    assert read(form, form.write(("f", each) for each in values)) == Read(calls=values)
+
+
 def test_a_call_before_a_remark_outlasts_a_later_cut() -> None:
     assert read(QWEN, f"{CALL} Next: {CALL[:-30]}", is_complete=False) == Read("Next:", "", A)
 
@@ -274,6 +283,7 @@ def test_a_call_before_a_remark_outlasts_a_later_cut() -> None:
         (QWEN, QWEN.write([("f", {"path": "a", "why": "b"})]), Read(calls=[{"path": "a", "why": "b"}])),
         (QWEN, COMMON_FORMAT.write([("f", A[0])]), Read("", "", A)),
         (QWEN, f"<think>I use <tool_call> now.\n{CALL}", Read("", "I use <tool_call> now.", A)),
+        (QWEN, CALL.replace("\n", "\r\n"), Read("", "", A)),
         (QWEN, f"<think>{BARE}", Read("", "", A)),
         (QWEN, f"<think>{CALL} No.</think>Yes.", Read("Yes.", f"{CALL} No.")),
         (GLM, '<tool_call>f\n{"path": "a"}</tool_call>', Read("", "", A)),
@@ -296,6 +306,9 @@ def test_habits_of_models_are_understood(form: CallFormat, text: str, expected: 
         (QWEN, QWEN.write([("f", A[0])] * 2).replace("</parameter>", "", 1)),
         (QWEN, QWEN.write([("f", {"text": "b", "path": "a"})]).replace("</parameter>", "", 1)),
         (COMMON_FORMAT, 'Send {"name": "f", "arguments": {"path": "a"}}'),
+        (GLM, GLM.write([("f", {"text": "b", "path": "a"})]).replace("</arg_value>", "", 1)),
+        (COMMON_FORMAT, '<tool_call>{"name": "f", "params": {"text": "a"}}</tool_call>'),
+        (COMMON_FORMAT, '<tool_call>{"name": "f", "arguments": {"text": "it\\\'s"}}</tool_call>'),
         (GLM, "It begins with <tool_call> tags."),
         (COMMON_FORMAT, '<tool_call>{"name": "f", "arguments": {"text": "a"}, "path": "b"}</tool_call>'),
         (COMMON_FORMAT, '<tool_call>{"name": "f", "arguments": {"text": "a"}} b"}}</tool_call>'),
