@@ -124,10 +124,16 @@ async def test_a_broken_call_writes_nothing_and_the_task_goes_on(agent: str, dam
     ]
     model.most_new_tokens = 500
 
-    output = await launch(agent, model, project)
+    if (agent, damage) == ("codex", "output_limit"):  # its only limit is the context, whose end also ends the turn
+        assert "ran out of room" in await launch(agent, model, project, status=1)
+        output = await launch(agent, model, project, arguments=("resume", "--last"))
+    else:
+        output = await launch(agent, model, project)
 
     assert not (project / "broken.txt").exists()
     assert DONE in output
+    if agent != "codex":  # the model learns of the failure
+        assert "broken.txt" in list(model.turns.values())[1].prompt
     assert (project / "report.txt").read_bytes() == AWKWARD.encode()
 
 

@@ -57,6 +57,11 @@ def system_text(system: Any) -> str:
     return join_in_steps([text for text in texts if not text.startswith(_BILLING)], "\n\n")
 
 
+def is_from_claude_code(system: Any) -> bool:
+    """Whether this is a system prompt of Claude Code."""
+    return any(_text(block, path).startswith(_BILLING) for path, block in blocks_of(system or "", "system"))
+
+
 def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
     """The blocks of a content field, each with its path. A string is shorthand for one block."""
     if isinstance(content, str):

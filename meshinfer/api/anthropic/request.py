@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema
 
-from meshinfer.api.anthropic.conversation import template_messages
+from meshinfer.api.anthropic.conversation import is_from_claude_code, template_messages
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
 from meshinfer.api.anthropic.tools import ToolChoice, callable_tools
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
@@ -114,6 +114,7 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
         facts.request_id,
         parsed.model,
         stream=parsed.stream,
+        stops_broken_calls=is_from_claude_code(parsed.system),
         max_tokens=parsed.max_tokens,
         thoughts="none" if not parsed.thinks or parsed.thinking is None else parsed.thinking.display or "shown",
     )

@@ -4,7 +4,8 @@ A message consists of thinking, text and tool call blocks. In a stream, one bloc
 
     message_start, content_block_start, content_block_delta …, content_block_stop, …, message_delta, message_stop
 
-The block of a broken call gets no `content_block_stop`, because clients run a call at that event.
+The block of a broken call gets no `content_block_stop`, because clients run a call at that event. Claude Code
+gets one: it reports the invalid JSON to the model, and would otherwise repeat the same request.
 """
 
 from __future__ import annotations
@@ -30,13 +31,23 @@ PING = typed_event({"type": "ping"})
 class MessagesDialect(Dialect):
     """Encodes the response to one request for a message."""
 
-    def __init__(self, request_id: str, model: str, *, stream: bool, max_tokens: int | None, thoughts: str) -> None:
+    def __init__(
+        self,
+        request_id: str,
+        model: str,
+        *,
+        stream: bool,
+        max_tokens: int | None,
+        thoughts: str,
+        stops_broken_calls: bool = False,
+    ) -> None:
         """`thoughts`: `none`, `omitted` (only in the signature) or anything else: shown."""
         self.stream = stream
         self._request_id = request_id
         self._model = model
         self._max_tokens = max_tokens
         self._thoughts = thoughts
+        self._stopped_ends = ("complete", "broken") if stops_broken_calls else ("complete",)
         self._block: Literal["thinking", "text"] | None = None
         """The type of the open block, unless it is a call."""
         self._blocks = 0
@@ -114,7 +125,7 @@ class MessagesDialect(Dialect):
         out = self._close() + self._start({**self._call_block(call), "input": {}}) if call.name else b""
         if call.arguments:
             out += self._delta({"type": "input_json_delta", "partial_json": call.arguments})
-        return out + self._stop() if call.end == "complete" else out
+        return out + self._stop() if call.end in self._stopped_ends else out
 
     def _call_block(self, call: ToolCall | CallDelta) -> dict[str, Any]:
         call_id = f"toolu_{self._request_id}{self._calls:02d}"

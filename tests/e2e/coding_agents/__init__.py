@@ -41,10 +41,18 @@ def installed() -> Path:
     return directory / "node_modules" / ".bin"
 
 
-async def launch(agent: str, model: ScriptedModel, project: Path, prefill_seconds: float = 0.0) -> str:
+async def launch(
+    agent: str,
+    model: ScriptedModel,
+    project: Path,
+    prefill_seconds: float = 0.0,
+    *,
+    arguments: tuple[str, ...] = (),
+    status: int = 0,
+) -> str:
     """Let `meshinfer launch` run a task in `project`, and return the program's output."""
     home, log = project.with_name("home"), project.with_name("output")
-    home.mkdir()
+    home.mkdir(exist_ok=True)
     environment = {"HOME": str(home), "PATH": f"{installed()}:{os.environ['PATH']}", "LANG": "C.UTF-8"}
     settings = Settings(home=home, api_port=0)
     # A network namespace belongs to a thread, and to the sockets and processes that it makes.
@@ -53,7 +61,7 @@ async def launch(agent: str, model: ScriptedModel, project: Path, prefill_second
             api = await nursery.start(serve, make_app(backend, settings), isolated.submit(listen, settings).result())
             command = ["unshare", "--pid", "--mount-proc", "--kill-child"]  # no process outlives the program
             command += [sys.executable, "-m", "meshinfer", "launch", agent, "--api", api.url]
-            command += ["--", *_UNATTENDED[agent], "Write the report."]
+            command += ["--", *_UNATTENDED[agent], *arguments, "Write the report."]
             process = isolated.submit(
                 lambda: subprocess.Popen(
                     command, cwd=project, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
@@ -66,7 +74,7 @@ async def launch(agent: str, model: ScriptedModel, project: Path, prefill_second
                 process.kill()
             nursery.cancel_scope.cancel()
     text = log.read_text(encoding="utf-8")
-    assert process.wait() == 0, text
+    assert process.wait() == status, text
     return text
 
 

@@ -80,6 +80,10 @@ _FAILURE_CODES = {"queue_full": "rate_limit_exceeded", "context_length_exceeded"
 
 # Codex retries after a failure, but ends its turn after `incomplete`.
 _MALFORMED_CALL = {"code": "server_error", "message": "The model wrote a malformed tool call. Try again."}
+_CALL_BEYOND_CONTEXT = {
+    "code": "context_length_exceeded",
+    "message": "The context ended within a tool call. Shorten the conversation.",
+}
 
 Keep = Callable[[Mapping[str, Any]], None]
 
@@ -256,6 +260,8 @@ class ResponsesDialect(Dialect):
         }
         if self._ended.reason == "malformed_call":
             response |= {"status": "failed", "error": _MALFORMED_CALL}
+        elif is_cut and self._open_call and self._head.get("max_output_tokens") is None:
+            response |= {"status": "failed", "error": _CALL_BEYOND_CONTEXT, "incomplete_details": None}
         self._keep(response)
         return response
 
