@@ -36,7 +36,8 @@ def installed() -> Path:
         if not directory.exists():
             with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:
                 copy = shutil.copytree(here, Path(scratch, "packages"))
-                subprocess.run(["npm", "ci", "--no-audit", "--no-fund"], cwd=copy, check=True)
+                # Not `npm ci`: it refuses a lock file that lacks the optional packages of other systems.
+                subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=copy, check=True)
                 copy.rename(directory)
     return directory / "node_modules" / ".bin"
 
