@@ -117,13 +117,16 @@ def start(
     prefix: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
     log_file: Path | None = None,
+    ends_with_us: bool = False,
 ) -> RunningAgent:
     """Start an agent and wait until it serves. For the arguments see `launch`.
 
     Raises:
         AgentProcessError: see `RunningAgent.wait_started`.
     """
-    launched = launch(home, *options, prefix=prefix, environment=environment, log_file=log_file)
+    launched = launch(
+        home, *options, prefix=prefix, environment=environment, log_file=log_file, ends_with_us=ends_with_us
+    )
     launched.wait_started()
     return launched
 
@@ -145,7 +148,8 @@ def launch(
         environment: of the agent's process; by default that of this process.
         log_file: the agent's log is appended to it; by default `agent.log` in its home.
         ends_with_us: end the agent when this process ends for any reason. Ctrl-C in a terminal then only reaches this
-            process, which must end the agent.
+            process, which must end the agent. It gets a session of its own, as on a laptop of its own. Linux shares busy
+            cores by session, so agents in one session would starve beside their runners, which have one each.
     """
     home.mkdir(parents=True, exist_ok=True)
     log_file = log_file or home / "agent.log"
@@ -170,7 +174,7 @@ def launch(
 @contextmanager
 def agent(home: Path, *options: str) -> Generator[RunningAgent]:
     """Run an agent, and end it and all its processes afterwards."""
-    running = start(home, *options)
+    running = start(home, *options, ends_with_us=True)
     with ending(running.process):
         yield running
 

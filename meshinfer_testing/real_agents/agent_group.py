@@ -83,6 +83,8 @@ class AgentGroup(Generic[M]):
         """How `add` divides a model."""
         self.engines: Sequence[str] = ()
         """The engines that `add` gives the seats, in turn. Empty: that of the planner's choice."""
+        self.options: Sequence[str] = ("--set", f"node_wait={NODE_WAIT_SECONDS}")
+        """Further options of every agent."""
         self._environment = {**os.environ, JOIN_CODE_VARIABLE: new_join_code().reveal()}
 
     @property
@@ -102,11 +104,12 @@ class AgentGroup(Generic[M]):
         agent = agent_process.start(
             home,
             *("--name", name, "--memory", str(self.memory_bytes), "--verbose", "--trust-lan", *reserve),
-            *("--set", f"node_wait={NODE_WAIT_SECONDS}"),
+            *self.options,
             *options,
             prefix=self.machines.prefix(name),
             environment=self._environment,
             log_file=self.machines.directory / f"{name}.log",
+            ends_with_us=True,
         )
         agent.started["api_url"] = self.machines.api_url(name, agent.url)
         self.agents[name] = agent
@@ -248,7 +251,12 @@ class AgentGroup(Generic[M]):
                 model_id in {i["model_id"] for i in seen} and {i["state"] for i in seen} == {"ready"} for seen in placed
             )
 
-        wait_for("the instance is ready", PLACE_SECONDS, ready)
+        began = time.time()
+        try:
+            wait_for("the instance is ready", PLACE_SECONDS, ready)
+        except AgentGroupError as error:
+            error.add_note("\n".join(f"{at:.1f} s {line}" for at, line in self.story(began) if " DEBUG " not in line))
+            raise
 
     def free(self) -> None:
         """Delete all instances, and wait until no agent sees any."""
