@@ -13,6 +13,8 @@ from tests.e2e.mesh import FRANCE, ask, local_mesh, wait_until
 
 OPTIONS = ("--memory", "1GiB", "--no-discovery")
 PROMPT = "Paris is large. " * 40 + FRANCE
+BLOCKS = 3
+"""A full one, and two partial ones: up to the end of the response, and up to shortly before its start."""
 
 
 @pytest.mark.slow
@@ -20,9 +22,9 @@ def test_blocks_outlive_the_agent_until_the_cache_is_off(tmp_path: Path, model_s
     directory = cache_directory(tmp_path / "solo")
     with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS, "--disk-cache-size", "64MiB") as mesh:
         expected = ask(mesh.url("solo"), PROMPT, 8)
-        wait_until(lambda: len(list(directory.rglob("*.kv"))) >= 2, 30, "both blocks are written")
+        wait_until(lambda: len(list(directory.rglob("*.kv"))) >= BLOCKS, 30, "all blocks are written")
     with closing(BlockStore(directory)) as store:
-        assert (store.max_bytes, store.usage()[0].blocks) == (64 * 1024**2, 2)
+        assert (store.max_bytes, store.usage()[0].blocks) == (64 * 1024**2, BLOCKS)
     damaged = block_files(directory)
     for path in damaged:
         path.write_bytes(path.read_bytes()[:4096].ljust(path.stat().st_size, b"\x3c"))  # the header stays intact

@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 DEFAULTS = ("--context", "4096", "--concurrency", "4")
 """`local_mesh` would reserve less."""
-NODE_MEMORY = "250MiB"
-"""Too little for the model with its usual context. Two such nodes hold 7,000 tokens."""
+NODE_MEMORY = "240MiB"
+"""Too little for the model with its usual context. Two such nodes hold 7,400 tokens, but not 8,192, so they start with 4,096."""
 TURN_SHELVES = (6, 90, 220, 130, 150)
 """Sentences in each turn, of 11 to 12 tokens each."""
 NEAR_TIE = 0.01
