@@ -1,19 +1,30 @@
-"""Settings for all tests: repeatable sampling, no deadline per hypothesis example, cheap garbage collections, libp2p."""
+"""Settings for all tests: repeatable sampling, no deadline per hypothesis example, cheap garbage collections, their order."""
 
 import ctypes
 import gc
 import os
 import random
+import signal
 import sys
+from collections import Counter
 from functools import partial
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 from meshinfer.api import inference
 from meshinfer.transport.vendored import find_libp2p
+from tests.reporting import PLATFORM_SKIP
 
 find_libp2p()
+
+# With Python's 700, collections take a tenth of a simulation's time.
+gc.set_threshold(50_000)
+
+# A shell's background jobs ignore Ctrl-C. The programs that tests interrupt would inherit that.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Tests compute on the CPU; CUDA_VISIBLE_DEVICES=0 asks for an NVIDIA GPU.
 os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
@@ -24,22 +35,43 @@ settings.register_profile("random", deadline=None, derandomize=False)
 settings.load_profile("meshinfer")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    is_windows = sys.platform == "win32"
-    is_wine = is_windows and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
-    for item in items:
-        for name, applies in (("posix", is_windows), ("not_wine", is_wine)):
-            for marker in item.iter_markers(name):
-                (reason,) = marker.args
-                item.add_marker(pytest.mark.skipif(applies, reason=reason))
-        if item.get_closest_marker("root"):
-            item.add_marker(pytest.mark.skipif(is_windows, reason="needs Linux's root"))
-        if item.get_closest_marker("windows"):
-            item.add_marker(pytest.mark.skipif(not is_windows, reason="calls Windows; see ./scripts/test-windows"))
+IS_WINDOWS = sys.platform == "win32"
+IS_WINE = sys.platform == "win32" and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
+REAL_AGENTS_SHARE = 0.75
+"""Files with real agents start within this share of a run. With more, a long one may run alone at the end."""
 
 
-def pytest_collection_finish() -> None:
-    """Exclude imported modules from garbage collection, because the engine's tests collect after every test."""
+def pytest_itemcollected(item: pytest.Item) -> None:
+    for name, applies, reason in (
+        ("posix", IS_WINDOWS, ""),
+        ("not_wine", IS_WINE, ""),
+        ("root", IS_WINDOWS, "needs Linux's root"),
+        ("windows", not IS_WINDOWS, "calls Windows; see ./scripts/test-windows"),
+    ):
+        if applies and (marker := item.get_closest_marker(name)):
+            item.add_marker(pytest.mark.skipif(applies, reason=reason or marker.args[0]))
+            item.stash[PLATFORM_SKIP] = True
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """In a parallel run, spread each directory's files evenly, so that tests that wait run beside tests that compute."""
+    if not hasattr(config, "workerinput"):
+        return
+    directories: dict[Path, list[Path]] = {}
+    for path, _ in Counter(item.path for item in items).most_common():
+        directories.setdefault(path.parent, []).append(path)
+    starts = {
+        path: (index + 0.5) / len(paths) * (REAL_AGENTS_SHARE if directory.name == "e2e" else 1)
+        for directory, paths in directories.items()
+        for index, path in enumerate(paths)
+    }
+    items.sort(key=lambda item: starts[item.path])
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cheap_collections() -> None:
+    """Exclude what earlier files have left from garbage collection, because the engine's tests collect after every test."""
     gc.collect()
     gc.freeze()
 

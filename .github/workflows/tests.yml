@@ -18,6 +18,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # a test runs a node of the last release
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -27,7 +28,8 @@ jobs:
         with:
           path: ~/.cache/meshinfer/llama-cpp-python-*
           key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
-      - run: .ci/run
+      - run: ./scripts/test --version # makes the environment, with this user's caches
+      - run: sudo -E env "PATH=$PATH" .ci/run # network namespaces need root
 
   macos:
     name: macOS, quick tests and self-test
@@ -89,7 +91,7 @@ jobs:
         run: .venv/Scripts/python -m pytest -rfEs -m slow tests/system/test_task_scheduler.py
       - name: All tests
         if: ${{ !cancelled() && matrix.tier == 'all' }}
-        run: .venv/Scripts/python -m pytest -rfEs -n 3 --dist loadfile
+        run: .venv/Scripts/python -m pytest -rfEs -m "not slow" -n 3 --dist loadfile
 
   windows-installer:
     name: Windows, installer and self-test

@@ -2,10 +2,21 @@
 
 import socket
 from collections.abc import Iterator
+from functools import cache
 
 import pytest
+import typer.main
+import typer.testing
 
 from tests.cli.scripted_agent import ScriptedAgent, scripted_agent
+
+cached_command = cache(typer.main.get_command)
+
+
+@pytest.fixture(autouse=True)
+def commands_built_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`CliRunner` would build all commands for each call, in 0.1 s."""
+    monkeypatch.setattr(typer.testing, "_get_command", cached_command)
 
 
 @pytest.fixture(autouse=True)

@@ -212,5 +212,5 @@ def wait_until(is_so: Callable[[], bool], seconds: float, what: str) -> float:
     start = time.monotonic()
     while not is_so():
         assert time.monotonic() - start < seconds, f"not after {seconds} s: {what}"
-        time.sleep(0.05)
+        time.sleep(0.15)  # faster polling takes CPU time from the agents
     return time.monotonic() - start

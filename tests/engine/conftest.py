@@ -21,7 +21,7 @@ from filelock import FileLock
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library
 from meshinfer.engine.mlx.platform import prepare_process
 
-with suppress(CannotBuild):  # then these tests run on MLX's own operations
+with suppress(CannotBuild):  # then these tests run on MLX's own operations, and test_levels.py reports it
     build_library()
 prepare_process()
 

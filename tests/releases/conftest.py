@@ -2,9 +2,9 @@ import shutil
 from pathlib import Path
 
 from meshinfer.system.privacy import make_private, make_private_directory
-from tests.e2e.conftest import model_store
+from tests.e2e.conftest import frugal_agents, model_store
 
-__all__ = ["model_store"]
+__all__ = ["frugal_agents", "model_store"]
 
 DATA = Path(__file__).parent / "data"
 

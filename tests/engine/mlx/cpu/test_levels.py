@@ -11,11 +11,12 @@ import re
 import shutil
 import struct
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, compiler_options
+from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, build_library, compiler_options
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 from tests.engine.mlx.cpu.emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
 from tests.engine.mlx.gguf.test_blocks import random_blocks
@@ -32,6 +33,12 @@ EMULATED = {
 }
 """Compiler, emulator, and the oldest processor of the level. A missing instruction ends the program there."""
 NEWEST = ("x86-64-v4-vnni", "x86-64-v4", "x86-64-v3-vnni")
+
+
+@pytest.mark.skipif(COMPILER is None or sys.platform != "linux", reason="needs g++ on Linux")
+def test_the_kernels_build() -> None:
+    """Their other tests are skipped without them."""
+    assert build_library().is_file()
 
 
 @pytest.mark.slow
