@@ -12,7 +12,7 @@ import pytest
 DEMO = Path(__file__).parents[2] / "scripts" / "demo.py"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.posix("./scripts/demo is a shell script, and ends by signals")
 @pytest.mark.timeout(600)
 def test_demo_runs_with_correct_answers(tmp_path: Path, model_store: Path):

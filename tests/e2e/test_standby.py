@@ -5,15 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, RunningAnswer, ask, get, local_mesh, wait_until
 
 STORY = "Write a story about a laptop."
 TOKENS = 64
 
 
-@pytest.mark.slow
 def test_a_standby_beside_a_seat_takes_over(tmp_path: Path, model_store: Path) -> None:
     with local_mesh(tmp_path, model_store, ("alpha", "beta"), "--set", "spare_runner=false") as mesh:
         url = mesh.url("alpha")

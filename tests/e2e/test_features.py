@@ -1,0 +1,221 @@
+"""Features of the README on two shared agents with tiny models. Only alpha has the files; beta fetches what it needs.
+
+The slow tests of this directory repeat them with real models, more nodes and more failures.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+from tokenizers import Tokenizer, pre_tokenizers
+
+from meshinfer.models.pull import pull
+from meshinfer.models.store import ModelStore
+from meshinfer.testing.agent_process import end
+from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
+from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
+from tests.e2e.vision_mesh import picture, question_about
+from tests.engine.embedding.references import TINY_INPUTS, random_tensor, write_json, write_tiny
+from tests.engine.embedding.test_mlx import cosines, expected
+from tests.engine.mlx.every_model import write_weights
+from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
+from tests.engine.mlx.vision_models import write_model
+
+LAYERS = {"alpha": 3, "beta": 2}
+
+
+@pytest.fixture(scope="module")
+def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
+    directory = tmp_path_factory.mktemp("mesh")
+    for name in LAYERS:
+        (directory / name / "models").mkdir(parents=True)
+    options = ("--set", "spare_runner=false", "--set", "standby=false")  # each would load MLX again in every test
+    with local_mesh(directory, directory / "alpha" / "models", tuple(LAYERS), *options) as started:
+        yield started
+
+
+@pytest.fixture
+def mesh(agents: LocalMesh) -> Iterator[LocalMesh]:
+    yield agents
+    agents.free()
+
+
+def add(mesh: LocalMesh, source: Path) -> str:
+    """Returns the model's name, which is that of its directory."""
+    pull(str(source), ModelStore(mesh.model_store), lambda _: None, source.name)
+
+    def is_known() -> bool:
+        return source.name in {each["id"] for each in get(mesh.url("beta"), "/v1/models")["data"]}
+
+    wait_until(is_known, SETTLE_SECONDS, f"beta knows {source.name}")
+    return source.name
+
+
+def language_model(directory: Path, family: str = "llama", **text: Any) -> Path:
+    write_weights(write_tiny_text(directory, **text), family, vocab_size=272, max_position_embeddings=4096)
+    return directory
+
+
+def split(mesh: LocalMesh, model: str, layers: dict[str, int] = LAYERS, **options: str) -> Any:
+    placement = mesh.place("alpha", 2, 512, layers, model_id=model, **options)["placement"]
+    assert {seat["node_id"] for seat in placement["seats"]} == mesh.names_by_id().keys()
+    return placement
+
+
+def post(mesh: LocalMesh, path: str, **body: Any) -> Any:
+    response = HTTP.post(mesh.url("beta") + path, json=body, timeout=PLACE_SECONDS)
+    assert response.status_code == 200, response.text
+    return response.json()
+
+
+def chat(mesh: LocalMesh, model: str, *messages: Any, **more: Any) -> Any:
+    body = {"temperature": 0, "max_tokens": 12, **more}
+    return post(mesh, "/v1/chat/completions", model=model, messages=messages, **body)
+
+
+def logprobs(mesh: LocalMesh, model: str, message: Any) -> list[float]:
+    return [each["logprob"] for each in chat(mesh, model, message, logprobs=True)["choices"][0]["logprobs"]["content"]]
+
+
+def question(tokens: int) -> dict[str, str]:
+    """Each digit is a token."""
+    return {"role": "user", "content": "".join(random.Random(tokens).choices("0123456789", k=tokens))}
+
+
+def test_a_tensor_group_computes_what_one_node_does(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "sharded"))
+    alone = logprobs(mesh, model, question(20))
+    mesh.delete_all("alpha")
+    group = split(mesh, model, {}, strategy="tensor")
+    assert {(seat["start"], seat["end"]) for seat in group["seats"]} == {(0, 5)}
+    assert logprobs(mesh, model, question(20)) == pytest.approx(alone, abs=0.01)
+
+
+def test_the_pool_grows_for_a_long_prompt(mesh: LocalMesh, tmp_path: Path) -> None:
+    model, pools = add(mesh, language_model(tmp_path / "growing")), list[int]()
+    for tokens in (20, 1500):
+        assert chat(mesh, model, question(tokens))["usage"]["prompt_tokens"] > tokens
+        (instance,) = instances(mesh.url("beta"))
+        pools.append(instance["placement"]["context_tokens"] * instance["placement"]["concurrency"])
+    assert pools[0] < 1500 < pools[1]
+
+
+def test_prompt_lookup_and_a_draft_model_change_no_token(mesh: LocalMesh, tmp_path: Path) -> None:
+    file = language_model(tmp_path / "draft") / "model.safetensors"
+    save_file({name: 1.01 * weights for name, weights in load_file(file).items()}, file)
+    model, draft = add(mesh, language_model(tmp_path / "target")), add(mesh, file.parent)
+    repeating = chat(mesh, model, question(20), max_tokens=100, logit_bias={"65": 100})
+    assert repeating["choices"][0]["message"]["content"] == "b" * 100
+    assert repeating["draft_tokens"]["accepted"] > 0
+    sampled = {"max_tokens": 100, "temperature": 1, "seed": 1, "ignore_eos": True}
+    plain = chat(mesh, model, question(30), **sampled)
+    mesh.delete_all("alpha")
+    split(mesh, model, draft=draft)
+    drafted = chat(mesh, model, question(30), **sampled)
+    assert drafted["choices"] == plain["choices"]
+    assert drafted["draft_tokens"]["accepted"] > plain.get("draft_tokens", {}).get("accepted", 0)
+
+
+def test_a_split_model_uses_its_mtp_head(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, add_tokenizer(write_checkpoint(tmp_path / "predicting", "qwen3_5", predicts=True)))
+    assert split(mesh, model)["mtp"]
+    words = {"role": "user", "content": " ".join(f"w{n}" for n in range(30))}
+    drafts = chat(mesh, model, words, max_tokens=100, temperature=1, seed=1)["draft_tokens"]
+    assert drafts["proposed_by_mtp"] > 0 < drafts["accepted"]
+
+
+def test_three_protocols_get_the_reasoning(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "thinking", chat_template=THINKING_TEMPLATE))
+    thought = chat(mesh, model, question(20))["choices"][0]["message"]["reasoning_content"]
+    assert thought
+    asked = {"model": model, "messages": [question(20)], "stream": False}
+    anthropic = post(mesh, "/v1/messages", **asked, temperature=0, max_tokens=12, thinking={"type": "adaptive"})
+    ollama = post(mesh, "/api/chat", **asked, think=True, options={"temperature": 0, "num_predict": 12})
+    assert anthropic["content"][0]["thinking"] == ollama["message"]["thinking"] == thought
+
+
+def test_three_protocols_get_structured_output_with_an_8_bit_cache(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "structured"))
+    assert split(mesh, model, kv_cache="q8")["kv_cache"] == "q8"
+    properties = {"colour": {"enum": ["red", "blue"]}}
+    schema = {"type": "object", "properties": properties, "required": ["colour"], "additionalProperties": False}
+    asked = {"model": model, "messages": [question(20)], "stream": False}
+    named = {"type": "json_schema", "json_schema": {"name": "paint", "schema": schema}}
+    config = {"format": {"type": "json_schema", "schema": schema}}
+    for text in (
+        chat(mesh, model, question(20), max_tokens=200, response_format=named)["choices"][0]["message"]["content"],
+        post(mesh, "/v1/messages", **asked, max_tokens=200, temperature=0, output_config=config)["content"][0]["text"],
+        post(mesh, "/api/chat", **asked, format=schema, options={"temperature": 0})["message"]["content"],
+    ):
+        assert json.loads(text) in ({"colour": "red"}, {"colour": "blue"})
+
+
+def test_a_split_model_sees_an_image_in_three_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, write_model(tmp_path / "seeing", "qwen3_5"))
+    split(mesh, model, {"alpha": 2, "beta": 4})
+    red, blue = (question_about(picture("circle", colour), "What is it?") for colour in ("red", "blue"))
+    text = chat(mesh, model, red)["choices"][0]["message"]["content"]
+    assert text != chat(mesh, model, blue)["choices"][0]["message"]["content"]
+    data = base64.b64encode(picture("circle", "red")).decode()
+    image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": data}}
+    blocks = {"role": "user", "content": [image, {"type": "text", "text": "What is it?"}]}
+    anthropic = post(mesh, "/v1/messages", model=model, messages=[blocks], temperature=0, max_tokens=12)
+    attached = {"role": "user", "content": "What is it?", "images": [data]}
+    options = {"temperature": 0, "num_predict": 12}
+    ollama = post(mesh, "/api/chat", model=model, messages=[attached], stream=False, options=options)
+    assert anthropic["content"][0]["text"] == ollama["message"]["content"] == text
+
+
+def test_embeddings_are_those_of_transformers(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, write_tiny(tmp_path / "embedder", "mpnet"))
+    vectors = [each["embedding"] for each in post(mesh, "/v1/embeddings", model=model, input=TINY_INPUTS)["data"]]
+    assert cosines(np.array(vectors), expected("mpnet")).min() > 0.9999
+
+
+def test_reranking_has_the_score_of_transformers(mesh: LocalMesh, tmp_path: Path) -> None:
+    source = write_tiny(tmp_path / "reranker", "distilbert-classifier")
+    tokenizer = Tokenizer.from_file(str(source / "tokenizer.json"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.save(str(source / "tokenizer.json"))
+    query, document = tokenizer.decode(TINY_INPUTS[0][:4]), tokenizer.decode(TINY_INPUTS[0][4:])
+    ranked = post(mesh, "/v1/rerank", model=add(mesh, source), query=query, documents=["w20", document, "w30 w40"])
+    scores = {each["index"]: each["relevance_score"] for each in ranked["results"]}
+    assert list(scores) == sorted(range(3), key=lambda index: -scores[index])
+    assert np.log(scores[1] / (1 - scores[1])) == pytest.approx(expected("distilbert-classifier")[0, 0], abs=0.005)
+
+
+def test_a_lora_adapter_equals_the_merged_weights(mesh: LocalMesh, tmp_path: Path) -> None:
+    tuned, merged = language_model(tmp_path / "tuned"), language_model(tmp_path / "merged")
+    weights, layer = load_file(tuned / "model.safetensors"), "model.layers.4.mlp.down_proj"
+    rows, columns = weights[f"{layer}.weight"].shape
+    a, b = random_tensor("a", [4, columns]), random_tensor("b", [rows, 4])
+    adapter = {f"base_model.model.{layer}.lora_A.weight": a, f"base_model.model.{layer}.lora_B.weight": b}
+    save_file(adapter, tuned / "adapter_model.safetensors")
+    write_json(tuned / "adapter_config.json", {"peft_type": "LORA", "r": 4, "lora_alpha": 4})
+    save_file(weights | {f"{layer}.weight": weights[f"{layer}.weight"] + b @ a}, merged / "model.safetensors")
+    ours, theirs = (logprobs(mesh, add(mesh, source), question(20)) for source in (tuned, merged))
+    assert ours == pytest.approx(theirs, abs=0.01)
+
+
+def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "hybrid", "qwen3_5"))
+    turns = (question(400), {"role": "assistant", "content": "Yes."}, question(5))
+    split(mesh, model, kv_cache="f32", concurrency="2")
+    uncached = chat(mesh, model, *turns, cache_prompt=False)
+    chat(mesh, model, turns[0])
+    mesh.delete_all("alpha")
+    end(mesh.agents["beta"].process)
+    mesh.start("beta")
+    mesh.wait_settled()
+    split(mesh, model, {"alpha": 1, "beta": 4}, kv_cache="f32", concurrency="2")
+    response = chat(mesh, model, *turns)
+    assert response["usage"]["prompt_tokens_details"]["cached_tokens"] >= 384
+    assert response["choices"] == uncached["choices"]

@@ -1,0 +1,88 @@
+"""A real node of the last release and one of today's code serve a model together."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import subprocess
+import zipfile
+from pathlib import Path
+
+import platformdirs
+import pytest
+
+from meshinfer.system.files import write_atomically
+from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group, instances
+from meshinfer_testing.real_agents.machines import OneMachine
+from tests.e2e.mesh import FRANCE, IS_EXACT, RunningAnswer, ask
+
+LAST_RELEASE = "3ad14132e91730f4fa6f93c245f915c756131dba"
+ROOT = Path(__file__).parents[2]
+BUNDLED = ("meshinfer/_vendor", "meshinfer/api/web/vendor")
+"""Git lacks these libraries, so the release gets today's."""
+STORY = "Write a story about a laptop."
+
+
+def git(*arguments: str) -> bytes:
+    environment = os.environ | {"GIT_TERMINAL_PROMPT": "0"}
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, env=environment, timeout=120)
+
+
+def archive_of_release() -> bytes:
+    """Its package as a zip file, made once per machine. A shallow clone fetches the commit."""
+    cached = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / f"{LAST_RELEASE}.zip"
+    if not cached.exists():
+        try:
+            if git("rev-parse", "--is-shallow-repository").strip() == b"true":
+                git("fetch", "--quiet", "--depth=1", "origin", LAST_RELEASE)
+            archive = git("archive", "--format=zip", LAST_RELEASE, "meshinfer")
+        except (OSError, subprocess.SubprocessError) as error:
+            pytest.skip(f"it needs a clone with the last release: {error}")
+        cached.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(cached, archive)
+    return cached.read_bytes()
+
+
+class OneOldNode(OneMachine):
+    """n1 runs the last release, and has to fetch its layers."""
+
+    def _furnish(self, name: str) -> None:
+        if name == "n1":
+            (self.directory / name / "models").mkdir()
+            with zipfile.ZipFile(io.BytesIO(archive_of_release())) as archive:
+                archive.extractall(self.directory / "release")
+            for path in BUNDLED:
+                shutil.copytree(ROOT / path, self.directory / "release" / path)
+
+    def prefix(self, name: str) -> tuple[str, ...]:
+        path = f"PYTHONPATH={self.directory / 'release'}:{os.environ['PYTHONPATH']}"
+        return ("env", "-u", "PYTHONDONTWRITEBYTECODE", "PYTHONSAFEPATH=1", path) if name == "n1" else ()
+
+
+def stages(group: AgentGroup[OneOldNode]) -> list[str]:
+    (instance,) = instances(group.agents["n0"])
+    return [seat["node_id"] for seat in instance["seats"]]
+
+
+@pytest.mark.ci
+@pytest.mark.posix("it starts the old node with env")
+@pytest.mark.timeout(600)
+def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(model_store: Path) -> None:
+    with agent_group(OneOldNode, model_store, 0) as group:
+        group.options = ()  # the release lacks newer settings
+        new, old = group.start("n0"), group.start("n1")
+        group.wait_settled()
+        for order in ([old.node_id, new.node_id], [new.node_id, old.node_id]):
+            group.place(order)
+            assert "Paris" in ask(old.url, FRANCE) == ask(new.url, FRANCE)
+            assert stages(group) == order
+        imported = {path.name.partition(".")[0] for path in (group.machines.directory / "release").rglob("*.pyc")}
+        assert {"agent", "seat_loop"} <= imported, "the agent and its runner are those of the release"
+
+        story = ask(old.url, STORY, 48)
+        running = RunningAnswer(new.url, STORY, 48)
+        assert running.started.wait(120), "no first tokens"
+        group.kill("n1")
+        assert running.answer() == story or not IS_EXACT
+        assert set(stages(group)) == {new.node_id}
