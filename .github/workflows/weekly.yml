@@ -1,0 +1,36 @@
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  slow:
+    strategy:
+      fail-fast: false
+      matrix:
+        parts: [tests, wine/mixed, wine/tests, chaos]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install the tools of slow tests
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -y -qq nftables faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu
+          ./scripts/test-slow --list
+          .venv/bin/python -m pip install -e ".[clients]"
+          npm install --prefix tests/api/clients
+      - name: Run as root, for network namespaces
+        run: sudo -E env "PATH=$PATH" ./scripts/test-slow ${{ matrix.parts }}
