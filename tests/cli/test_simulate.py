@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
@@ -17,6 +18,7 @@ def simulate(*arguments: str) -> Any:
     return run
 
 
+@pytest.mark.ci
 def test_answers_under_churn_are_correct_and_repeatable() -> None:
     one, two = (simulate("--agents", "6", "--churn", "20") for _ in range(2))
     assert one == two

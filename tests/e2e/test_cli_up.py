@@ -19,23 +19,26 @@ import psutil
 import pytest
 
 from meshinfer.system.signals import ask_to_end
-from meshinfer.testing.agent_process import START_SECONDS, STOP_SECONDS, RunningAgent, agent, ending
+from meshinfer.testing.agent_process import START_SECONDS, STOP_SECONDS, RunningAgent, agent, ending, start
 from meshinfer.transport.home_lock import agent_runs, api_of, pid_of
 from meshinfer.transport.mesh_key import remembered_code
 from meshinfer_testing.small_model import link_store
+from tests import slow_except
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import wait_until
+from tests.e2e.mesh import get, wait_until
 
 MODEL = "smollm2-135m"
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory, model_store: Path) -> Iterator[RunningAgent]:
-    """An agent with the small model."""
+    """An agent with the small model, which measures its speed and uses all cores."""
     home = tmp_path_factory.mktemp("home")
     link_store(home, model_store)
     options = ["--name", "anna", "--no-discovery", "--memory", "2GiB", "--context", "512", "--concurrency", "1"]
-    with agent(home, *options) as started:
+    defaults = {name: value for name, value in os.environ.items() if name not in {"PYTHONPATH", "MESHINFER_THREADS"}}
+    started = start(home, *options, environment=defaults, ends_with_us=True)
+    with ending(started.process):
         yield started
 
 
@@ -58,6 +61,16 @@ def test_status_shows_this_node(running: RunningAgent):
 
     assert result.returncode == 0, result.stderr
     assert "anna" in result.stdout
+
+
+def test_the_speed_of_both_engines_is_measured(running: RunningAgent):
+    """Before the first chat, because no probe runs beside a runner."""
+
+    def is_measured() -> bool:
+        (node,) = get(running.url, "/topology")["nodes"].values()
+        return bool(node["speeds"]) and any(device["speeds"] for device in node["devices"])
+
+    wait_until(is_measured, 240, "the speeds are on the card")
 
 
 def test_chat_answers_and_the_model_stays_loaded(running: RunningAgent):
@@ -174,7 +187,7 @@ def sighup_enabled() -> Iterator[None]:
 
 
 @pytest.mark.posix("Windows has console events instead")
-@pytest.mark.parametrize("how", ["SIGINT", "SIGTERM", "SIGHUP"])
+@pytest.mark.parametrize("how", slow_except(["SIGINT", "SIGTERM", "SIGHUP"], ["SIGINT"]))
 def test_signals_end_the_agent_cleanly(tmp_path: Path, how: str, sighup_enabled: None):
     with agent(tmp_path, "--no-discovery") as ending:
         ending.process.send_signal(signal.Signals[how])

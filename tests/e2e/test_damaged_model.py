@@ -21,6 +21,7 @@ def mesh(tmp_path: Path, model_store: Path) -> Iterator[LocalMesh]:
         yield here
 
 
+@pytest.mark.ci
 def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
     weights = next((mesh.directory / "store").glob("*/model.gguf"))
     whole = weights.stat().st_size
@@ -41,6 +42,7 @@ def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
     wait_until(lambda: all(i["state"] == "broken" for i in instances(mesh.url("solo"))), 20, "nothing is served")
 
 
+@pytest.mark.ci
 def test_invalid_header_is_reported(mesh: LocalMesh) -> None:
     weights = next((mesh.directory / "store").glob("*/model.gguf"))
     with weights.open("r+b") as file:

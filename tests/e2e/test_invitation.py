@@ -46,6 +46,7 @@ def await_both(agent: RunningAgent) -> None:
     wait_for("they meet", SETTLE_SECONDS, lambda: len(get(agent, "/topology")["nodes"]) == 2)
 
 
+@pytest.mark.ci
 def test_the_line_joins_a_running_agent_where_the_words_do_not(laptops: WifiLaptops) -> None:
     with running(laptops, "anna") as anna:
         code, line, _ = (row.rpartition("  ")[2] for row in paste(laptops, "anna", "meshinfer invite").splitlines())

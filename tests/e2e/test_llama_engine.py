@@ -39,10 +39,8 @@ def alone(model_store: Path) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def group(model_store: Path) -> Iterator[AgentGroup[OneMachine]]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("MESHINFER_THREADS", "1")  # on busy cores, llama.cpp's threads spin while they wait for each other
-        with agent_group(OneMachine, model_store, 3, GIB) as started:
-            yield started
+    with agent_group(OneMachine, model_store, 3, GIB) as started:
+        yield started
 
 
 def engines(group: AgentGroup[OneMachine]) -> list[str]:

@@ -49,6 +49,7 @@ def test_the_example_of_the_manual_runs(home: Path):
     assert not agent_runs(home)
 
 
+@pytest.mark.ci
 def test_a_node_streams_reports_errors_and_is_ended_only_by_its_starter(home: Path):
     with meshinfer.start_node(home) as node:
         with meshinfer.start_node(home) as same:

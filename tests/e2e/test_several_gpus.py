@@ -83,6 +83,7 @@ def linked_nodes(running: RunningAgent, count: int) -> dict[str, Any]:
     return nodes
 
 
+@pytest.mark.ci
 def test_each_chosen_gpu_is_a_node_with_its_own_memory(tmp_path: Path) -> None:
     gpus = [gpu_line(0), gpu_line(1, 1000), gpu_line(2, 2000)]
     with machine(tmp_path, gpus, "--gpus", "2,1,2", "--set", "spare_runner=false") as running:
@@ -136,7 +137,7 @@ def test_a_model_spans_two_gpus_and_two_models_take_one_each(tmp_path: Path, mod
             )
         seats = [[seat["node_id"] for seat in each["seats"]] for each in instances(running.url)]
         assert sorted(seats) == [[node_id] for node_id in sorted(ids)]
-        assert len(list(running.home.rglob("*.safetensors"))) == 2
+        assert len(list(running.home.rglob("*.gguf"))) == 2
 
         further = next(each for each in instances(running.url) if each["seats"][0]["node_id"] != running.node_id)
         remove = ("-m", "meshinfer.cli", "rm", further["model_id"], "--home", str(running.home))

@@ -28,6 +28,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, model_store: Path) -> Iterato
         yield here
 
 
+@pytest.mark.ci
 def test_agent_with_another_key_is_refused_and_learns_how_to_join(mesh: LocalMesh, tmp_path: Path) -> None:
     ours = os.environ[JOIN_CODE_VARIABLE]
     os.environ[JOIN_CODE_VARIABLE] = new_join_code().reveal()
@@ -47,6 +48,7 @@ def test_agent_with_another_key_is_refused_and_learns_how_to_join(mesh: LocalMes
     assert "Paris" in ask(mesh.url("beta"), FRANCE)
 
 
+@pytest.mark.ci
 def test_invalid_data_on_every_port_does_not_affect_the_mesh(mesh: LocalMesh) -> None:
     rng = random.Random(7)
     ports = sorted({port for running in mesh.agents.values() for port in _listening(running.process.pid)})

@@ -66,6 +66,7 @@ pull("smollm2-135m", ModelStore(Path(sys.argv[1])), die_reading)
 """
 
 
+@pytest.mark.ci
 def test_killed_pull_continues_without_another_download(tmp_path: Path, store: ModelStore) -> None:
     killed = subprocess.run([sys.executable, "-c", KILLED, tmp_path], check=False, timeout=250)
     assert abs(killed.returncode) == 9
@@ -76,6 +77,7 @@ def test_killed_pull_continues_without_another_download(tmp_path: Path, store: M
     assert info == store.info("smollm2-135m"), "the derived files are the same each time"
 
 
+@pytest.mark.ci
 async def test_model_can_be_fetched_from_a_peer(store: ModelStore, info: ModelInfo, tmp_path: Path) -> None:
     async def read_chunk(request: ModelChunkRequest) -> ModelChunk:
         return store.read_chunk(request)

@@ -9,6 +9,7 @@ from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import CacheOperation, StepControl
+from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
 from tests.pipeline.local_pipeline import EARLY, LATE, LocalPipeline, steppers, whole
 
@@ -18,7 +19,7 @@ FAMILIES = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", slow_except(FAMILIES, ("llama", "gemma3_text", "qwen3_next")))
 def test_split_batches_give_the_same_tokens_as_the_whole_model(name: str):
     cuts = Structure.probe(make_model(name)).cut_points
     pipeline = LocalPipeline(steppers(name, (cuts[0], cuts[-1])))

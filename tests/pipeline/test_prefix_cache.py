@@ -14,6 +14,7 @@ from mlx_lm.utils import load_tokenizer
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.wire.records import OpenSession, Sampling
+from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, wanted
 
@@ -40,7 +41,7 @@ def cached_tokens(pipeline: FragilePipeline) -> list[int]:
 
 
 @pytest.mark.parametrize("sampling", [GREEDY, PENALISED], ids=["greedy", "penalised"])
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", slow_except(FAMILIES, ("llama", "gemma3_text", "qwen3_next")))
 def test_next_turn_of_a_chat_computes_only_its_new_tokens(name: str, sampling: Sampling):
     pipeline = FragilePipeline(name)
     first = prompt(50)
@@ -51,7 +52,7 @@ def test_next_turn_of_a_chat_computes_only_its_new_tokens(name: str, sampling: S
     assert answer == ask(FragilePipeline(name), turn, sampling=sampling)
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", slow_except(FAMILIES, ("llama", "gemma3_text", "qwen3_next")))
 def test_the_same_beginning_is_used_where_caches_can_be_cut(name: str):
     pipeline = FragilePipeline(name)
     first, second = prompt(60), [*prompt(45), *prompt(20, 5)]

@@ -62,7 +62,7 @@ def first_steps(name: str) -> dict[str, int]:
 
 
 LOSSES = list(itertools.product(FAMILIES, range(3)))
-USUAL_LOSSES = [(name, number % 3) for number, name in enumerate(FAMILIES)] + [("llama", 1)]
+USUAL_LOSSES = [("llama", 0), ("llama", 1), ("gemma3_text", 2), ("qwen3_next", 1)]
 
 
 @pytest.mark.parametrize("loss", slow_except(LOSSES, USUAL_LOSSES), ids=str)
@@ -120,7 +120,9 @@ def test_broken_channel_causes_no_recomputation():
     assert recomputed(pipeline) == [0, 0, 0]
 
 
-@pytest.mark.parametrize("name", ["gemma3_text", "gpt_oss", "gemma3n", *RECURRENT])
+@pytest.mark.parametrize(
+    "name", slow_except(["gemma3_text", "gpt_oss", "gemma3n", *RECURRENT], ["gemma3_text", "falcon_h1"])
+)
 @pytest.mark.parametrize("reach", [0, 1, 2])
 def test_caches_that_cannot_be_truncated_are_reused(name: str, reach: int):
     """Wrapped windows and recurrent states cannot be truncated, and stages before the lost one are one token ahead."""

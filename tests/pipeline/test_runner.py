@@ -39,6 +39,7 @@ from meshinfer.wire.runner_control import (
 )
 from meshinfer.wire.steps import CacheOperation, StepControl
 from meshinfer_testing.real_agents.machine_faults import hang, why_not_hang
+from tests import slow_except
 from tests.pipeline.pipeline_kit import (
     EPOCH,
     INSTANCE,
@@ -210,7 +211,7 @@ MALFORMED: dict[str, Callable[[], Frame]] = {
 }
 
 
-@pytest.mark.parametrize("name", MALFORMED)
+@pytest.mark.parametrize("name", slow_except(MALFORMED, ["stale epoch"]))
 def test_invalid_frame_closes_only_the_channel(model: Path, runner: RunnerUnderTest, name: str):
     neighbours = Neighbours(model, runner)
     neighbours.send(MALFORMED[name]())
@@ -224,7 +225,7 @@ def test_invalid_frame_closes_only_the_channel(model: Path, runner: RunnerUnderT
 # --- loss -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("victim", [0, 1, 2], ids=["head", "middle", "last"])
+@pytest.mark.parametrize("victim", slow_except([0, 1, 2], [1]), ids=["head", "middle", "last"])
 def test_killed_seat_is_reported_at_once(start_pipeline: StartPipeline, model: Path, victim: int):
     pipeline = start_pipeline(model, (2, 4))
     origin = pipeline.origin()
@@ -292,7 +293,7 @@ def test_loaded_layers_are_reused_in_the_next_epoch(start_pipeline: StartPipelin
     assert sum(isinstance(message, Loaded) for message in pipeline.runners[0].messages) == 1
 
 
-@pytest.mark.parametrize("victim", [0, 1, 2], ids=["head", "middle", "last"])
+@pytest.mark.parametrize("victim", slow_except([0, 1, 2], [0]), ids=["head", "middle", "last"])
 def test_reopened_session_is_recomputed_only_by_the_new_seat(start_pipeline: StartPipeline, model: Path, victim: int):
     pipeline = start_pipeline(model, (2, 4))
     origin = pipeline.origin()

@@ -9,6 +9,7 @@ import pytest
 from meshinfer.pipeline.prompt_lookup import LOOKED_UP_TOKENS, MOST_GUESSED, PromptLookup
 from meshinfer.pipeline.step_timeout import StepTimeout
 from meshinfer.wire.records import OpenSession, Sampling
+from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 from tests.pipeline.test_micro_batches import StaggeredPipeline
@@ -29,7 +30,7 @@ def guessed(pipeline: FragilePipeline) -> list[int]:
 
 
 @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, PENALISED], ids=["greedy", "seeded", "penalised"])
-@pytest.mark.parametrize("name", ["llama", "qwen3_moe", "gpt2"])
+@pytest.mark.parametrize("name", slow_except(["llama", "qwen3_moe", "gpt2"], ["llama"]))
 def test_guesses_change_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
     prompt = [(7 * n) % 11 for n in range(60)]
     record = wanted(1, prompt, 60, sampling)

@@ -14,9 +14,9 @@ DATA = Path(__file__).parent / "data"
 ORDINALS = ["first", "second", "third", "fourth", "fifth", "sixth", "seventh", "eighth", "ninth", "tenth"]
 RELEASES = sorted((path.name.split("_")[2] for path in DATA.glob("names_of_*_release.txt")), key=ORDINALS.index)
 IMPORT_ALL = """
-import importlib, json, sys
+import fileinput, importlib, json, sys
 missing = []
-for line in open(sys.argv[1]):
+for line in fileinput.input(sys.argv[1:]):
     module, names = line.split(":")
     imported = importlib.import_module(module)
     missing += [f"{module}.{name}" for name in names.split() if not hasattr(imported, name)]
@@ -29,10 +29,9 @@ def run(code: str, *arguments: str) -> str:
     return subprocess.run([sys.executable, "-c", code, *arguments], check=True, capture_output=True, text=True).stdout
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.posix("no release ran on Windows, and their modules import mlx-lm, which needs `resource`")
-def test_every_public_name_of_a_release_can_be_imported(release: str) -> None:
-    assert json.loads(run(IMPORT_ALL, str(DATA / f"names_of_{release}_release.txt"))) == []
+def test_every_public_name_of_a_release_can_be_imported() -> None:
+    assert json.loads(run(IMPORT_ALL, *(str(DATA / f"names_of_{release}_release.txt") for release in RELEASES))) == []
 
 
 @pytest.mark.posix("no release ran on Windows, and their modules import mlx-lm, which needs `resource`")

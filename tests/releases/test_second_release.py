@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import httpx
+import pytest
 
 from meshinfer.testing.agent_process import agent
 from tests.releases.conftest import DATA, copy_home
@@ -13,6 +14,7 @@ from tests.releases.conftest import DATA, copy_home
 EXPECTED = json.loads((DATA / "second_release.json").read_text(encoding="utf-8"))
 
 
+@pytest.mark.ci
 def test_identity_peers_and_models_are_kept(tmp_path: Path) -> None:
     home = copy_home("second", tmp_path)
     with agent(home, "--loopback", "--no-discovery", "--memory", "700MiB") as opened:

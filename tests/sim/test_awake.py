@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -35,6 +36,7 @@ async def watching(cluster: Cluster) -> AsyncGenerator[set[str]]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.ci
 async def test_origin_and_stages_stay_awake_from_loading_until_after_the_answer(autojump_clock: MockClock) -> None:
     del autojump_clock
     async with three_of(5, FakeSpeed(load_seconds=10.0)) as cluster, watching(cluster) as awake:

@@ -107,26 +107,32 @@ CHOSEN = [
 ]
 
 
-LONG = (
-    "stop origin for 10 s in a long answer",
-    "cut off origin for 15 s in a long answer",
-    "stall channels of first for 10 s in a long answer",
-    "stop last for 60 s",
-    "stop origin for 60 s",
-    "kill middle, and stop planner between lease and commit",
-    "kill middle, and kill planner between lease and commit",
-    "kill middle, and first during the repair",
-    "kill middle, and runner of first during the repair",
-    "kill middle and last at once",
+BY_NAME = {scenario.name: scenario for scenario in CHOSEN}
+USUAL = (
+    "kill first at prefill",
+    "kill middle at first token",
+    "kill last at token k",
+    "kill planner at prefill",
+    "kill middle, and planner during the repair",
+    "kill runner of middle at first token",
+    "hang runner of first",
+    "freeze runner of last",
+    "stop first for 10 s",
+    "kill origin at token k",
+    "middle leaves",
+    "kill and restart middle",
+    "split for 10 s",
+    "deafen first for 10 s",
+    "cut between middle and last for 10 s",
+    "stall channels of last for 10 s",
+    "step clocks of planner, and kill last",
+    "kill middle, and the model fits nowhere",
+    "two models with growing pools: kill first at prefill",
 )
-"""They take a third of the time, and each has a shorter relative or a test of its own."""
+"""These run without `-m slow`: the main faults, on different victims and at different moments."""
 
 
-@pytest.mark.parametrize(
-    "scenario",
-    slow_except(CHOSEN, [scenario for scenario in CHOSEN if scenario.name not in LONG]),
-    ids=[scenario.name for scenario in CHOSEN],
-)
+@pytest.mark.parametrize("scenario", slow_except(CHOSEN, [BY_NAME[name] for name in USUAL]), ids=list(BY_NAME))
 def test_every_promise_holds(scenario: Scenario) -> None:
     """A run in which a fault could not be made counts as failed."""
     for seed in range(SEEDS):
@@ -192,7 +198,7 @@ def test_origin_asks_for_a_repair_when_its_view_shows_the_instance_as_broken() -
     assert play(scenario, 0).answers[0].pause_seconds <= REPAIR_SECONDS / 2
 
 
-@pytest.mark.parametrize("scenario", UNKNOWN, ids=[scenario.name for scenario in UNKNOWN])
+@pytest.mark.parametrize("scenario", slow_except(UNKNOWN, UNKNOWN[::3]), ids=[scenario.name for scenario in UNKNOWN])
 def test_stall_before_step_times_are_known_costs_seconds(scenario: Scenario) -> None:
     for seed in range(2):
         outcome = play(scenario, seed)

@@ -19,6 +19,7 @@ from meshinfer.wire.records import OpenSession, Sampling
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
+@pytest.mark.ci
 def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sixteen answers run at once. Their node is lost, and the new placement runs one session and queues four."""
     monkeypatch.setattr(backups, "MAX_BACKUPS", 0)  # a backup would keep all sixteen slots

@@ -32,6 +32,7 @@ async def lose_and_stall(network: SimNetwork, nodes: list[NodeId]) -> None:
         network.heal()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("rtt_seconds", "count"),
     [(0.15, 2), *(pytest.param(*case, marks=pytest.mark.slow) for case in [(0.15, 3), (0.3, 2), (0.3, 3)])],

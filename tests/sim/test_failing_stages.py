@@ -3,10 +3,13 @@
 from dataclasses import replace
 from itertools import islice, takewhile
 
+import pytest
+
 from meshinfer_testing import failing_stages
 from meshinfer_testing.failing_stages import STAGES, AnswerPace, Cell, deaths, play
 
 
+@pytest.mark.ci
 def test_resuming_beats_restarting_when_stages_fail() -> None:
     quiet = play(0.0, 64, 1, resume=True)
     resumed = play(0.01, 64, 1, resume=True)

@@ -11,7 +11,9 @@ from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 STALE, TAKEN, VPN = "192.168.1.20:7000", "192.168.2.20:7000", "100.64.0.7:7000"
 
 
-@pytest.mark.parametrize(("later_seconds", "within_seconds"), [(0, 1), (60, 5), (700, 80)])
+@pytest.mark.parametrize(
+    ("later_seconds", "within_seconds"), [(0, 1), (60, 5), pytest.param(700, 80, marks=pytest.mark.slow)]
+)
 def test_an_inviter_is_found_behind_stale_addresses_whenever_it_starts(
     later_seconds: float, within_seconds: float, caplog: pytest.LogCaptureFixture
 ) -> None:

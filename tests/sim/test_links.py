@@ -33,6 +33,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import LinkSpeed
 from meshinfer.transport.probe_channel import LATENCY_BYTES, MAX_BURST_BYTES
+from tests import slow_except
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 
 FAST = LinkSpeed(0.1e-3, 110e6, 40e-6)
@@ -369,7 +370,7 @@ def probe_alone(truth: Truth, count: int, scenario: Callable[[Probers], Awaitabl
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
-@pytest.mark.parametrize("count", [2, 4])
+@pytest.mark.parametrize("count", slow_except([2, 4], [2]))
 def test_probing_stays_within_its_hourly_budget(count: int, tmp_path: Path) -> None:
     hourly: list[int] = []
 
@@ -465,6 +466,7 @@ async def test_links_requested_by_planners_are_announced_first(autojump_clock, t
     assert asked_for <= announced
 
 
+@pytest.mark.ci
 def test_probing_cost_of_a_node_does_not_grow_with_the_mesh(tmp_path: Path) -> None:
     spent: dict[int, float] = {}
 

@@ -22,6 +22,7 @@ from meshinfer.testing.cards import node_card
 from meshinfer.testing.network import SimNetwork
 from meshinfer.topology.card import SeatReport
 from meshinfer.wire.codec import encode
+from tests import slow_except
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 NOTICE_SECONDS = 3.0
@@ -29,7 +30,7 @@ NOTICE_SECONDS = 3.0
 TWO_PERIODS_SECONDS = 4.0
 
 
-@pytest.mark.parametrize("count", [3, 8, 30])
+@pytest.mark.parametrize("count", slow_except([3, 8, 30], [3, 8]))
 def test_all_nodes_discover_each_other_through_one_contact(count: int) -> None:
     async def scenario(sim: SimulatedMesh) -> None:
         everyone = await sim.gather(count)

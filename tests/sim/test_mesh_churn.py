@@ -33,6 +33,7 @@ async def watch_all_see(sim: SimulatedMesh, nodes: set[NodeId], seconds: float, 
         await trio.sleep(0.02)
 
 
+@pytest.mark.ci
 @simulation(8)
 @given(
     seed=st.integers(0, 2**32),
@@ -78,6 +79,7 @@ def test_lost_node_is_detected_in_time_and_silent_one_is_doubtful_first(seed: in
     run_simulation(SimNetwork(random.Random(seed), 0.002), scenario)
 
 
+@pytest.mark.ci
 async def test_thirty_nodes_detect_a_stopped_and_a_killed_node(autojump_clock, tmp_path: Path) -> None:
     async with simulated_mesh(tmp_path, SimNetwork(latency_seconds=0.002)) as sim:
         everyone = await sim.gather(30)
@@ -155,6 +157,7 @@ async def test_loss_of_the_only_common_neighbour_separates_two_nodes(autojump_cl
         await sim.wait(lambda: sim.all_see(everyone), 2 * PERIOD_SECONDS)
 
 
+@pytest.mark.ci
 @simulation(4)
 @given(seed=st.integers(0, 2**32), cut_seconds=st.floats(5, 60))
 def test_two_halves_merge_within_two_gossip_periods(seed: int, cut_seconds: float) -> None:

@@ -53,6 +53,7 @@ async def test_sessions_end_when_their_origin_is_disconnected(autojump_clock) ->
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.ci
 async def test_answer_continues_when_its_origin_resumes_after_the_session_was_freed(autojump_clock) -> None:
     async with three_of(5) as cluster, trio.open_nursery() as nursery:
         origin = await an_origin_without_a_seat(cluster)

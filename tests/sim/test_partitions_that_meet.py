@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 import trio
 
 from meshinfer.planning.workload import Workload
@@ -18,6 +19,7 @@ MAX_PAUSE_SECONDS = 0.5
 """Shorter than any repair."""
 
 
+@pytest.mark.ci
 async def test_both_placements_serve_until_their_answers_are_complete(autojump_clock) -> None:
     async with three_of(6) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request((1, 2), 1, workload=WORKLOAD))

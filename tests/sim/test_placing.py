@@ -160,6 +160,7 @@ def test_encoded_activations_serve_ordinary_requests_and_survive_a_repair() -> N
     simulate(scenario, 8)
 
 
+@pytest.mark.ci
 def test_placing_in_a_large_mesh_needs_no_existing_connections() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = min(cluster.nodes, key=lambda node: len(node.transport.peers()))

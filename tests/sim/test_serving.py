@@ -444,6 +444,7 @@ def test_closed_request_frees_its_session_on_the_runner(seed: int) -> None:
     whole_agents.simulate(Cluster(random.Random(seed), memory_bytes=48 * MIB), scenario, 3)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_instance_deleted_during_its_repair_stays_deleted(seed: int) -> None:

@@ -17,12 +17,13 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
 from meshinfer.wire.messages import Place
+from tests import slow_except
 from tests.sim.whole_agents import simulate
 
 SMALL = replace(model_card(layer_bytes=(2 * MIB,) * 6), model_id=ModelId("phantom/small"), digest="5a" * 24)
 
 
-@pytest.mark.parametrize("seed", [1, 5, 7, 11])
+@pytest.mark.parametrize("seed", slow_except([1, 5, 7, 11], [1]))
 def test_both_models_are_placed_if_both_fit(seed: int) -> None:
     """With these seeds, a node refuses one planner a seat, since the other has just leased the memory there."""
 

@@ -11,13 +11,14 @@ from meshinfer.planning.workload import Workload
 from meshinfer.testing.other_planners import by_flops, by_memory, evenly, fits, in_proportion
 from meshinfer.testing.phantoms import SMALL_PHANTOMS
 from meshinfer.testing.simulate import MODELS, against_best, rounds, table, worse_than
+from tests import slow_except
 
 CHAT = Workload(context_tokens=4096, concurrency=1)
 LONG = Workload(context_tokens=8192, concurrency=1, prompt_tokens=6000, output_tokens=64)
 BATCH = Workload(context_tokens=2048, concurrency=4, objective="throughput")
 
 
-@pytest.mark.parametrize("name", SMALL_PHANTOMS)
+@pytest.mark.parametrize("name", slow_except(SMALL_PHANTOMS, ["two-rooms"]))
 @pytest.mark.parametrize("workload", [CHAT, LONG, BATCH], ids=["chat", "long", "batch"])
 def test_ours_is_never_worse_than_another_planner(name: str, workload: Workload):
     # With prompts of several chunks, the optimum takes seconds to compute.

@@ -130,6 +130,7 @@ async def drain_events(transport: Libp2pTransport) -> None:
         pass
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [3, 8])
 async def test_every_node_keeps_two_to_four_gossip_neighbours(nodes: Nodes, count: int):
     transports: list[Libp2pTransport] = []

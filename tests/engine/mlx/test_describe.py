@@ -19,7 +19,8 @@ from meshinfer.engine.mlx.structure import Structure, arrays_in
 from meshinfer.planning.memory import cache_bytes
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.wire.codec import decode, encode
-from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, config_of, write_model
+from tests import slow_except
+from tests.engine.mlx.tiny_models import CONFIGS, USUAL, VOCABULARY, config_of, write_model
 
 NAME = ModelId("tests/tiny")
 POSITIONS = {"gpt2"}
@@ -32,7 +33,7 @@ def described(directory: Path, name: str, dtype: mx.Dtype = mx.bfloat16) -> Mode
     return describe_model(directory, NAME)
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_card_matches_the_weights_of_seats(name: str, tmp_path: Path) -> None:
     card = described(tmp_path, name)
     bounds = {(0, card.layer_count)}
@@ -49,7 +50,7 @@ def test_card_matches_the_weights_of_seats(name: str, tmp_path: Path) -> None:
             assert holds <= promised <= holds + more, f"{name} [{start}, {end}) {wide}"
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_card_matches_the_size_of_caches(name: str, tmp_path: Path) -> None:
     """Compares with the caches after a real run, whose length is a multiple of mlx-lm's allocation block."""
     card = described(tmp_path, name, mx.float32)
@@ -83,7 +84,7 @@ def test_sliding_windows_also_hold_a_chunk_during_prefill(name: str, tmp_path: P
     assert promised - max(held) <= one_token_each, "and no more than is needed"
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_describing_reads_no_weight(name: str, tmp_path: Path) -> None:
     write_model(tmp_path, name)
     gc.collect()

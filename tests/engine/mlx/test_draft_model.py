@@ -15,6 +15,7 @@ from meshinfer.pipeline import speculative as drafting
 from meshinfer.pipeline.draft_length import LEAST_MEASURED, MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
+from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
 from tests.pipeline.pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_llama
 from tests.pipeline.resume_kit import CONTEXT, FragilePipeline, Loss, sharp_model, wanted
@@ -44,7 +45,7 @@ def only_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, PENALISED], ids=["greedy", "seeded", "penalised"])
-@pytest.mark.parametrize("name", ["llama", "gpt2"])
+@pytest.mark.parametrize("name", slow_except(["llama", "gpt2"], ["llama"]))
 def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
     record = wanted(1, PROMPT, 60, sampling)

@@ -275,12 +275,16 @@ def test_missing_file_is_reported(model_directory: Path) -> None:
 
 def test_weights_that_only_an_outdated_index_leaves_out_are_loaded(model_directory: Path) -> None:
     """As mlx-lm does: a file beside those of the index is needed here."""
+    whole = parameters_of(open_model(model_directory)[0])
+    mx.eval(whole)
     shard = f"model-00001-of-{FILES:05}.safetensors"
     (model_directory / shard).rename(model_directory / "model-more.safetensors")
     index = json.loads((model_directory / WEIGHTS_INDEX).read_text())
     index["weight_map"] = {tensor: name for tensor, name in index["weight_map"].items() if name != shard}
     (model_directory / WEIGHTS_INDEX).write_text(json.dumps(index))
     load_seat(model_directory, 0, None, computes_float32=True)
+    found = parameters_of(open_model(model_directory)[0])
+    assert all(mx.array_equal(found[name], array).item() for name, array in whole.items())
 
 
 def test_leftover_weights_are_never_loaded(model_directory: Path) -> None:

@@ -37,7 +37,9 @@ from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
 
-@pytest.mark.parametrize(("context", "sessions", "kv_format"), [(1024, 1, "q8"), (1024, 2, "f16")])
+@pytest.mark.parametrize(
+    ("context", "sessions", "kv_format"), [pytest.param(1024, 1, "q8", marks=pytest.mark.slow), (1024, 2, "f16")]
+)
 def test_the_counted_memory_is_close_to_the_peak(
     tmp_path: Path, context: int, sessions: int, kv_format: KvFormat
 ) -> None:

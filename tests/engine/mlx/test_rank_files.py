@@ -21,6 +21,7 @@ from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import MAX_ROW_PARTS, FilePieces, Piece, PieceIndex, make_index, with_checksums
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.wire.messages import ModelFile, ModelInfo
+from tests import slow_except
 from tests.engine.llama.stage_kit import llama_greedy
 from tests.engine.mlx.every_model import model_types, write_weights
 from tests.engine.mlx.gguf.stored_kit import tiny_stored
@@ -96,7 +97,7 @@ def layer_bytes(part: ModelPart, *, held: bool) -> int:
     )
 
 
-@pytest.mark.parametrize("bits", [0, 4])
+@pytest.mark.parametrize("bits", slow_except([0, 4], [4]))
 def test_each_of_two_ranks_needs_half_of_the_layers(tmp_path: Path, bits: int) -> None:
     quantization = {"group_size": 32, "bits": bits} if bits else None
     sizes = {"hidden_size": 128, "intermediate_size": 256, "num_key_value_heads": 4, "head_dim": 32}

@@ -28,13 +28,20 @@ from meshinfer.models.renewal import is_outdated
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import RECURRENCES, is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of
+from tests import slow_except
 from tests.engine.mlx.tiny_models import write_model
 
 SMALL = LayerShape(hidden=256, intermediate=512, heads=4, kv_heads=2, vocabulary=1000)
 GIB = 2**30
 
 
-@pytest.mark.parametrize("kind", ["float32", "bfloat16", "q4g32", "q4g64", "q8g64", "q6g128", "mxfp4", "nvfp4", "q4_k"])
+@pytest.mark.parametrize(
+    "kind",
+    slow_except(
+        ["float32", "bfloat16", "q4g32", "q4g64", "q8g64", "q6g128", "mxfp4", "nvfp4", "q4_k"],
+        ["bfloat16", "q4g64", "q4_k"],
+    ),
+)
 def test_every_kind_gives_valid_rates(kind: str) -> None:
     """Without any time, each measurement still runs once."""
     (measured,) = measure_speeds([(kind, SMALL)], prepare_process(), seconds=0.0)

@@ -19,7 +19,8 @@ from meshinfer.engine.mlx.buffers import byte_count, from_bytes, spec_of, to_byt
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, is_overridden
-from tests.engine.mlx.tiny_models import CONFIGS, REFUSED, VOCABULARY, make_model
+from tests import slow_except
+from tests.engine.mlx.tiny_models import CONFIGS, REFUSED, USUAL, VOCABULARY, make_model
 
 BATCH = 2
 LENGTHS = (9, 5, 1, 1, 1)
@@ -69,7 +70,7 @@ def differences(name: str, cuts: Sequence[int]) -> list[float]:
     return [mx.max(mx.abs(one - other)).item() for one, other in zip(whole, split, strict=True)]
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_split_models_are_bit_exact_at_every_cut_point(name: str) -> None:
     structure = Structure.probe(make_model(name))
     assert structure.cut_points == CUTS.get(name, tuple(range(1, structure.layer_count)))

@@ -15,6 +15,7 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.wire.records import Sampling
+from tests import slow_except
 
 QUESTION = "What is the capital of France?"
 NEW_TOKENS = 12
@@ -54,7 +55,7 @@ def test_answer_is_correct(smollm2: Path, whole: list[int]) -> None:
     assert "Paris" in load_tokenizer(smollm2).decode(whole)
 
 
-@pytest.mark.parametrize("cuts", [(15,), (7, 21)], ids=["two stages", "three stages"])
+@pytest.mark.parametrize("cuts", slow_except([(15,), (7, 21)], [(7, 21)]), ids=["two stages", "three stages"])
 def test_split_model_gives_the_same_tokens(smollm2: Path, whole: list[int], cuts: tuple[int, ...]) -> None:
     assert greedy(smollm2, cuts) == whole
 

@@ -13,6 +13,7 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
+from tests import slow_except
 from tests.engine.mlx.every_model import model_types, tiny_config, write_weights
 from tests.engine.mlx.rank_threads import Meeting, greedy, load_rank, on_all_ranks
 from tests.pipeline.pipeline_kit import plain_greedy
@@ -34,7 +35,7 @@ def assert_group_agrees(directory: Path, ranks: int, cuts: tuple[int, ...] = (),
     assert all(answer == answers[0] for answer in answers)
 
 
-@pytest.mark.parametrize("model_type", ["llama", "qwen3_moe"])
+@pytest.mark.parametrize("model_type", slow_except(["llama", "qwen3_moe"], ["qwen3_moe"]))
 @pytest.mark.parametrize("cuts", [(), (2,)], ids=["tensor", "hybrid"])
 def test_two_ranks_generate_the_tokens_of_the_whole_model(tmp_path: Path, model_type: str, cuts: tuple[int, ...]):
     write_weights(tmp_path, model_type)

@@ -24,6 +24,7 @@ from meshinfer.engine.mlx.tensor_uses import tensor_places
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.models.formats.extras import VLM_FAMILIES, VLM_PACKAGE, VLM_VERSION
 from meshinfer.models.pieces import FIRST, LAST, UNUSED
+from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.mlx.vlm_models import CONFIGS, MAIN_TYPES, write_model
 
@@ -99,7 +100,7 @@ def test_the_extra_and_its_types_are_those_that_are_tested():
     assert CONFIGS.keys() == VLM_FAMILIES.keys()
 
 
-@pytest.mark.parametrize("name", MAIN_TYPES)
+@pytest.mark.parametrize("name", slow_except(MAIN_TYPES, MAIN_TYPES[:2]))
 def test_stages_at_all_cut_points_give_the_logits_of_mlx_vlm(models: Models, name: str):
     stages = stages_of(models(name), CUTS[name])
     assert stages[0].structure.cut_points == CUTS[name]

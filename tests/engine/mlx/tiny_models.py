@@ -117,6 +117,8 @@ REFUSED: dict[str, dict[str, Any]] = {
     "nanbeige": {"num_loops": 2},
 }  # fmt: skip
 """Models that use their layers more than once, so that they cannot be split."""
+USUAL = ("llama", "gemma3_text", "qwen3_moe", "deepseek_v3", "falcon_h1", "qwen3_next", "gemma3n")
+"""Sweeps run these without `-m slow`: dense, windows, experts, latent attention, Mamba, linear attention, shared caches."""
 
 
 def config_of(name: str) -> dict[str, Any]:
