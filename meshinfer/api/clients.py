@@ -35,7 +35,10 @@ CLAUDE_VARIABLES: Mapping[str, str] = {
     "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(AGENT_TIMEOUT_MS),  # by default it gives up after ten minutes of pings
     "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1",  # a retry without a stream would get no pings
 }
-"""What Claude Code needs on a slow mesh. Codex and opencode wait as long as heartbeats arrive."""
+"""What Claude Code needs on a slow mesh."""
+
+OPENCODE_TIMEOUTS: Mapping[str, int] = dict.fromkeys(("timeout", "headerTimeout", "chunkTimeout"), AGENT_TIMEOUT_MS)
+"""By default, opencode and Codex give up after five minutes without a heartbeat, as when the node's laptop sleeps."""
 
 _AGENT_HINT = "Coding agents need a model with a context of 32,768 tokens or more."
 
@@ -236,7 +239,9 @@ model_context_window = {context}
 name = "meshinfer"
 base_url = "{address}/v1"
 env_key = "MESHINFER_API_KEY"
-wire_api = "responses\"""",
+wire_api = "responses"
+"""
+        f"stream_idle_timeout_ms = {AGENT_TIMEOUT_MS}",
         "In one step: meshinfer launch codex. These lines belong in ~/.codex/config.toml. "
         f"Start it with MESHINFER_API_KEY={{key}} codex. {_AGENT_HINT}",
         windows_hint=r"In one step: meshinfer launch codex. These lines belong in %USERPROFILE%\.codex\config.toml. "
@@ -250,7 +255,12 @@ wire_api = "responses\"""",
   "provider": {
     "meshinfer": {
       "npm": "@ai-sdk/openai-compatible",
-      "options": { "baseURL": "{address}/v1", "apiKey": "{key}" },
+      "options": {
+        "baseURL": "{address}/v1", "apiKey": "{key}",
+        """
+        + json.dumps(OPENCODE_TIMEOUTS).strip("{}")
+        + """
+      },
       "models": { "{model}": { "limit": { "context": {context}, "output": {output} } } }
     }
   }

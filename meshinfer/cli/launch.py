@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.api.clients import CLAUDE_VARIABLES, output_limit
+from meshinfer.api.clients import AGENT_TIMEOUT_MS, CLAUDE_VARIABLES, OPENCODE_TIMEOUTS, output_limit
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities, usable_context
@@ -80,6 +80,7 @@ def _codex(served: Served) -> Start:
         "base_url": f"{served.address}/v1",
         "env_key": "MESHINFER_API_KEY",
         "wire_api": "responses",
+        "stream_idle_timeout_ms": AGENT_TIMEOUT_MS,
     }
     settings = {
         "model": json.dumps(served.model),
@@ -100,7 +101,7 @@ def _opencode(served: Served) -> Start:
     provider = {
         "npm": "@ai-sdk/openai-compatible",
         "name": "meshinfer",
-        "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key},
+        "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key, **OPENCODE_TIMEOUTS},
         "models": {served.model: {"limit": limit, **(images if served.takes_images else {})}},
     }
     configuration = {"model": model, "small_model": model, "provider": {"meshinfer": provider}}

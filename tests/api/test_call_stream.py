@@ -54,6 +54,13 @@ def test_text_stands_between_the_open_call_and_the_next(path: str):
     assert sent.rindex(b"ONE") < sent.index(b"TWO") <= sent.rindex(b"TWO") < sent.index(b"THREE")
 
 
+@pytest.mark.parametrize(("system", "is_stopped"), [("x-anthropic-billing-header: a", True), ("Be brief.", False)])
+def test_only_claude_code_gets_the_end_of_a_broken_call(system: str, is_stopped: bool):
+    dialect = ADAPTERS["/v1/messages"]({**ASK, "max_tokens": 9, "system": system}, RequestFacts("0" * 32, 0))[1]
+    sent = dialect.piece(TextPiece(0, _calls(CallDelta("add", "{", "broken"))), NO_MODEL)
+    assert (b"content_block_stop" in sent) == is_stopped
+
+
 def test_a_heartbeat_of_responses_has_the_output_so_far():
     dialect = _dialect("/v1/responses")
     dialect.begin(Usage(0, 0))

@@ -99,7 +99,9 @@ def test_codex_and_opencode_get_valid_configurations():
     assert (settings["model"], provider["base_url"]) == ("their/model", "http://127.0.0.1:1234/v1")
     assert codex.environment[provider["env_key"]] == KEY
     content = json.loads(opencode.environment["OPENCODE_CONFIG_CONTENT"])
-    assert content["provider"]["meshinfer"]["options"] == {"baseURL": "http://127.0.0.1:1234/v1", "apiKey": KEY}
+    options = content["provider"]["meshinfer"]["options"]
+    assert (options["baseURL"], options["apiKey"]) == ("http://127.0.0.1:1234/v1", KEY)
+    assert min(options[name] for name in ("timeout", "headerTimeout", "chunkTimeout")) > 3_600_000
 
 
 @pytest.mark.parametrize("takes_images", [False, True])
