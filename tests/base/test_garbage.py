@@ -31,6 +31,7 @@ async def test_garbage_is_searched_for_at_a_calm_moment(
     monkeypatch.setattr(garbage, "OVERDUE", overdue)
     usual, knot = gc.get_threshold(), Knot()
     lost = weakref.ref(knot)
+    gc.collect()  # it is old now
     async with trio.open_nursery() as nursery:
         for _ in range(tasks):
             nursery.start_soon(trio.sleep_forever)
