@@ -8,9 +8,10 @@ import pytest
 from typer.main import get_command
 
 from meshinfer.cli.app import app
+from scripts import reference
 
 ROOT = Path(__file__).parents[2]
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 SOURCES = sorted([*ROOT.glob("meshinfer/**/*.py"), *ROOT.glob("meshinfer_testing/**/*.py")])
 TAKES_OPTIONS_OF = {"service install": "up"}
 COMMON = {"--home", "--api", "--api-key", "--json", "--help", "--verbose"}
@@ -49,7 +50,7 @@ def _headings(page: Path) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_links_between_pages_lead_somewhere(page: Path):
     for target in re.findall(
         r"\]\(([^)]+)\)", re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
@@ -59,6 +60,36 @@ def test_links_between_pages_lead_somewhere(page: Path):
             linked = page.parent / name if name else page
             assert linked.exists(), target
             assert not heading or heading in _headings(linked), target
+
+
+def test_pages_that_messages_comments_and_the_web_page_name_exist():
+    others = (
+        "meshinfer/api/web/*.*",
+        "meshinfer/**/*.ps1",
+        "scripts/*",
+        "scripts/*/*.py",
+        "Dockerfile",
+        "pyproject.toml",
+    )
+    files = [*SOURCES, *(path for pattern in others for path in ROOT.glob(pattern) if path.is_file())]
+    texts = (path.read_text(encoding="utf-8", errors="replace") for path in files if "_vendor" not in path.parts)
+    named = {found for text in texts for found in re.findall(r"(?<!/)(docs/[\w/-]+\.md)(?:#([\w-]+))?", text)}
+
+    assert named
+    for name, heading in named:
+        assert heading in {"", *_headings(ROOT / name)}, name
+
+
+def test_the_index_has_every_page():
+    index = ROOT / "docs" / "README.md"
+    listed = {index.parent / name for name in re.findall(r"\]\(([^)]+)\)", index.read_text(encoding="utf-8"))}
+
+    assert {ROOT / "README.md", index, *listed} == {*PAGES}
+
+
+def test_the_generated_references_are_current():
+    for page, text in reference.pages().items():
+        assert page.read_text(encoding="utf-8") == text, "run python -m scripts.reference"
 
 
 @pytest.mark.parametrize("files", [PAGES, SOURCES], ids=["manual", "messages"])
