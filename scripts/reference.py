@@ -1,4 +1,4 @@
-"""Writes the manual's references of commands and settings from their help texts: python -m scripts.reference"""
+"""Writes the manual's references of commands and settings from their help texts."""
 
 from __future__ import annotations
 
