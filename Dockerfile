@@ -1,4 +1,4 @@
-# An agent for a Linux server that computes on its CPU. It needs the host's network: see docs/platforms.md#docker.
+# An agent for a Linux server that computes on its CPU. It needs the host's network: see docs/reference/platforms.md#docker.
 #
 #   docker build -t meshinfer .
 #   docker run -d --name meshinfer --network host --init --stop-timeout 90 -v meshinfer:/data meshinfer

@@ -1,6 +1,6 @@
 """meshinfer: several laptops serve language models together.
 
-The names in `__all__` are the supported Python API (docs/python-api.md). They are imported on first use;
+The names in `__all__` are the supported Python API (docs/reference/python-api.md). They are imported on first use;
 `__init__.pyi` gives their types.
 """
 

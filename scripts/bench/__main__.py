@@ -1,4 +1,4 @@
-"""Measures the figures of docs/performance.md and prints them as Markdown tables.
+"""Measures the figures of docs/reference/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
 exit code is then 1. All sections together take about 25 minutes on two idle cores. The first run also downloads
@@ -25,7 +25,7 @@ from meshinfer.models.formats.extras import LLAMA_VERSION
 from scripts.bench.assets import ROOT
 from scripts.bench.tables import note
 
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs" / "reference" / "performance.md"
 LOGS = ROOT / "build" / "benchmark"
 FAILED = "Not measured: this section failed."
 
@@ -74,7 +74,7 @@ def main() -> int:
     parser.add_argument(
         "--write",
         action="store_true",
-        help="replace the tables in docs/performance.md; its line with date, machine and commit only without --only",
+        help="replace the tables in docs/reference/performance.md; its line with date, machine and commit only without --only",
     )
     given = parser.parse_args()
     machine = describe_run(is_quick=given.quick)

@@ -53,7 +53,7 @@ def main() -> None:
     os.environ["MESHINFER_THREADS"] = "1"
     llama = options.llama or assets.llama_cpp("llama-bench", "ggml-rpc-server")
     folder, gguf = prepare(options.directory, ["small"])["SmolLM2-135M"]
-    text = (ROOT / "docs" / "failures.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "internals" / "cache-and-failover.md").read_text(encoding="utf-8")
     prompt = Tokenizer.from_file(str(folder / "tokenizer.json")).encode(text).ids[:PROMPT_TOKENS]
     measured: dict[str, list[Times]] = {}
     with contextlib.ExitStack() as running:

@@ -36,7 +36,7 @@ PROMPT_TOKENS = 600
 
 
 def prose(name: str) -> str:
-    lines = (assets.ROOT / "docs" / name).read_text(encoding="utf-8").splitlines()
+    lines = (assets.ROOT / "docs" / "internals" / name).read_text(encoding="utf-8").splitlines()
     return "\n".join(line for line in lines if line and line[0] not in "|`#")
 
 
@@ -51,8 +51,8 @@ def texts() -> dict[str, tuple[str, str]]:
     words = list(dict.fromkeys(re.findall(r"\b[a-z]{4,6}\b", prose("mesh.md"))))
     traps = [f" one two three four five {word}" for word in words[:200]]
     return {
-        "own": (prose("failures.md"), ""),
-        "new prose": (prose("failures.md"), prose("mesh.md")),
+        "own": (prose("cache-and-failover.md"), ""),
+        "new prose": (prose("cache-and-failover.md"), prose("mesh.md")),
         "new code": (source, code("cli/status.py")),
         "the prompt's code with a few edits": (source, edited),
         "worst case": ("".join(traps[:10]), "".join(traps[10:])),

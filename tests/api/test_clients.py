@@ -4,7 +4,7 @@ The programs and the packages of JavaScript are in `clients/`:
 
     pip install '.[clients]' && npm install --prefix tests/api/clients
     ./scripts/test -m slow tests/api/test_clients.py
-    python -m tests.api.test_clients       # writes the table of docs/clients.md
+    python -m tests.api.test_clients       # writes the table of docs/reference/clients.md
 
 `test_api_….py` have the quick tests of each protocol.
 """
@@ -30,7 +30,7 @@ from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, OFFLINE, Server, running
 
 PROGRAMS = Path(__file__).parent / "clients"
-PAGE = Path(__file__).parents[2] / "docs" / "clients.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "clients.md"
 FEATURES = {
     "answer": "answer",
     "stream": "stream",

@@ -126,11 +126,11 @@ def test_every_variable_is_in_the_manual():
     old = {"MESHINFER_BLAS"}  # the name of MESHINFER_KERNELS in the first release
     used = {name for path in SOURCES for name in named.findall(path.read_text(encoding="utf-8"))}
 
-    assert used - old <= {*named.findall((ROOT / "docs" / "command-line.md").read_text(encoding="utf-8"))}
+    assert used - old <= {*named.findall((ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8"))}
 
 
 def test_every_route_is_in_the_manual():
-    page = (ROOT / "docs" / "http-api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "http-api.md").read_text(encoding="utf-8")
     declared = [
         line for path in SOURCES for line in re.findall(r"(?:@route|Route)\(.*", path.read_text(encoding="utf-8"))
     ]

@@ -16,7 +16,7 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.transport.home_lock import agent_runs
 from meshinfer_testing.small_model import link_store
 
-PAGE = (Path(__file__).parents[2] / "docs" / "python-api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "python-api.md").read_text(encoding="utf-8")
 MODEL = "smollm2-135m"
 
 

@@ -89,7 +89,7 @@ function Reasoning({ message, writing }) {
 /** What the node does before the first token, and while the answer pauses. */
 function Waiting({ message }) {
   const { requests, instances } = useLive();
-  // The stream itself is silent for its first seconds (docs/http-api.md).
+  // The stream itself is silent for its first seconds (docs/reference/http-api.md).
   const own = Object.values(requests)
     .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === message.model)
     .sort((one, other) => other.started - one.started)[0];

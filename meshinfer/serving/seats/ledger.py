@@ -27,7 +27,7 @@ them, so a repair loads only what was lost. If that repair fails, the seat is cu
 
 When a partition heals, two placements of one instance may meet, and one of them wins. The other one is superseded: if
 it still has sessions, its seats continue with them until they end or the memory is needed
-(docs/planning.md).
+(docs/internals/planner.md).
 
 A seat can be loaded ahead of its epoch, as epoch 0 (`AHEAD`), while the present epoch continues without it. The commit
 of the next epoch then finds its layers in memory. If no commit uses it, the seat ends after 30 s. A standby

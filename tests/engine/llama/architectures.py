@@ -1,4 +1,4 @@
-"""Runs every tiny model whole and at every legal cut, and writes the results to the package and to docs/models.md.
+"""Runs every tiny model whole and at every legal cut, and writes the results to the package and to docs/reference/models.md.
 
     python -m tests.engine.llama.architectures            write both files
     python -m tests.engine.llama.architectures NAME …     print the results for these recipes
@@ -36,7 +36,7 @@ from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES, VOCABULARY
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "models.md"
+PAGE = ROOT / "docs" / "reference" / "models.md"
 TABLE = re.compile(r"^\| runs \| splits \| GGUF architectures \|\n(\|.*\n)+", re.MULTILINE)
 ROWS: dict[Verdict, str] = {
     "splits": "yes | yes", "whole": "yes | no", "differs": "yes | no", "untested": "untested | no", "fails": "no | no",

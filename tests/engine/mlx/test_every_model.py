@@ -1,7 +1,7 @@
 """Every model type of the installed mlx-lm gives mlx-lm's tokens, whole, split and in a batch.
 
 After an update of mlx-lm, `MESHINFER_WRITE_DOCS=1 ./scripts/test tests/engine/mlx/test_every_model.py` writes the table in
-docs/models.md anew.
+docs/reference/models.md anew.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 
 from tests.engine.mlx.every_model import SKIPPED, Outcome, model_types, try_model
 
-PAGE = Path(__file__).parents[3] / "docs" / "models.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "models.md"
 HEADER = "| loads | splits | batches | model types |\n|---|---|---|---|\n"
 
 

@@ -1,4 +1,4 @@
-"""The tables of model types in docs/models.md hold for the configs of the most used models, not only for tiny ones."""
+"""The tables of model types in docs/reference/models.md hold for the configs of the most used models, not only for tiny ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshinfer.models.formats import extras
 from meshinfer.models.formats.runnable import check_config
 from tests.engine.mlx.real_configs import REAL_CONFIGS
 
-PAGE = (Path(__file__).parents[3] / "docs" / "models.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "models.md").read_text(encoding="utf-8")
 OF_MLX_LM = {
     name: (loads == "yes", splits == "yes", batches == "yes")
     for loads, splits, batches, names in re.findall(r"\| (yes|no) \| (yes|no) \| (yes|no) \| (.+) \|", PAGE)

@@ -127,7 +127,7 @@ def test_every_parser_of_mlx_lm_is_known_and_documented():
     (place,) = package.submodule_search_locations or ()
     names = {path.stem for path in Path(place, "tool_parsers").glob("[a-z]*.py")}
     assert names == set(PARSERS)
-    page = (Path(__file__).parents[3] / "docs" / "models.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "models.md").read_text(encoding="utf-8")
     assert [name for name in names if f"`{name}`" not in page] == []
 
 
