@@ -137,7 +137,7 @@ def test_a_model_spans_two_gpus_and_two_models_take_one_each(tmp_path: Path, mod
             )
         seats = [[seat["node_id"] for seat in each["seats"]] for each in instances(running.url)]
         assert sorted(seats) == [[node_id] for node_id in sorted(ids)]
-        assert len(list(running.home.rglob("*.gguf"))) == 2
+        assert len(list(running.home.rglob("model.gguf"))) == 2
 
         further = next(each for each in instances(running.url) if each["seats"][0]["node_id"] != running.node_id)
         remove = ("-m", "meshinfer.cli", "rm", further["model_id"], "--home", str(running.home))
