@@ -36,7 +36,7 @@ _END, _ASSISTANT = "<|im_end|>", "<|im_start|>assistant\n"
 
 
 @dataclass(slots=True)
-class Turn:
+class ScriptedTurn:
     """A request that the script has answered."""
 
     request: GenerateRequest
@@ -55,7 +55,7 @@ class ScriptedModel:
         self.script: list[str] = []
         self.most_new_tokens = context_tokens
         """Lowers the output limit of all requests, so that a test reaches it quickly."""
-        self.turns: dict[SessionId, Turn] = {}
+        self.turns: dict[SessionId, ScriptedTurn] = {}
         self._completions: list[list[int]] = []
         """By the seed, which is all that a sampler knows of a request."""
         self._template = real_template(template)
@@ -98,7 +98,7 @@ class ScriptedModel:
                         speed, prefill_seconds_per_token=prefill_seconds / len(request.prompt_ids)
                     )
                 text = self.script.pop(0) if self.script else text
-                self.turns[request.session_id] = Turn(request, prompt, len(request.prompt_ids))
+                self.turns[request.session_id] = ScriptedTurn(request, prompt, len(request.prompt_ids))
             self._completions.append(self._tokenizer.encode(text + _END).ids)
             request = replace(request, max_new_tokens=min(request.max_new_tokens, self.most_new_tokens))
             return replace(request, sampling=replace(request.sampling, seed=len(self._completions) - 1))

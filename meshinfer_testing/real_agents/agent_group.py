@@ -251,11 +251,10 @@ class AgentGroup(Generic[M]):
                 model_id in {i["model_id"] for i in seen} and {i["state"] for i in seen} == {"ready"} for seen in placed
             )
 
-        began = time.time()
         try:
             wait_for("the instance is ready", PLACE_SECONDS, ready)
         except AgentGroupError as error:
-            error.add_note("\n".join(f"{at:.1f} s {line}" for at, line in self.story(began) if " DEBUG " not in line))
+            error.add_note("\n".join(line for _, line in self.story(0) if " DEBUG " not in line))
             raise
 
     def free(self) -> None:
