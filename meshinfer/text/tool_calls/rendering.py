@@ -387,7 +387,7 @@ def link_calls(messages: Sequence[Message]) -> list[Message]:
 
 
 def _with_object(call: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`call` with an object as its arguments. Those of a broken call are text, on which many templates fail."""
+    """`call` with an object as its arguments. A broken call has text there, on which many templates fail."""
     if "arguments" not in call.get("function", ()):
         return call
     arguments = call["function"]["arguments"]
