@@ -25,7 +25,7 @@ def until_broken_call(delta: TextDelta) -> tuple[TextDelta, bool]:
 
 
 def calls_around_text(delta: TextDelta) -> tuple[tuple[CallDelta, ...], tuple[CallDelta, ...]]:
-    """The deltas of the open call, which precede the reasoning and text of `delta`, and those of new calls, which follow."""
+    """Split the call deltas: the open call continues before the reasoning and text, and new calls begin after them."""
     calls = delta.call_deltas or tuple(CallDelta(call.name, call.arguments, "complete") for call in delta.tool_calls)
     first_new = next((index for index, call in enumerate(calls) if call.name), len(calls))
     return calls[:first_new], calls[first_new:]
