@@ -1,8 +1,8 @@
 """Measures the figures of docs/reference/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
-exit code is then 1. All sections together take about 25 minutes on two idle cores. The first run also downloads
-SmolLM2-135M and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
+exit code is then 1. Without --only, the page's sections run, for about 30 minutes on two idle cores; `wifi-gap` needs root.
+The first run also downloads SmolLM2 and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
 """
 
 from __future__ import annotations
@@ -36,8 +36,6 @@ class Section:
     """A module of this directory, and its arguments."""
     quick: str = "--rounds 1"
     """Arguments that `--quick` appends."""
-    is_default: bool = True
-    """False: it runs only with `--only`."""
 
 
 SECTIONS = {
@@ -52,6 +50,10 @@ SECTIONS = {
     "speculative-decoding": Section("speculative_decoding --tokens 28"),
     "failover": Section("failover short"),
     "failover-long": Section("failover long", "--rounds 1 --words 200"),
+    "failover-busy": Section("failover busy", "--rounds 1 --words 200"),
+    "wifi-gap": Section("wifi_gap", "--rounds 1 --gaps 3"),
+    "routes": Section("routes"),
+    "embeddings": Section("embeddings"),
     "disk-cache": Section("failover cost --rounds 4"),
     "prediction": Section("prediction --only loopback --stages 1,3 --tokens 64", "--runs 1"),
     "memory": Section("memory --only smollm2-135m --nodes 2 --shapes 1x2048 4x256", "--shapes 1x512"),
@@ -59,7 +61,7 @@ SECTIONS = {
     "transfer": Section("transfers --mib 512", "--rounds 1 --mib 128"),
     "idle": Section("idle --seats 3 --warm-up 35 --seconds 15", "--warm-up 5 --seconds 5"),
     "first-answer": Section("first_answer --installed --rounds 1"),
-    "wine": Section("wine_stage", is_default=False),
+    "wine": Section("wine_stage"),
 }
 
 
@@ -77,18 +79,19 @@ def main() -> int:
         help="replace the tables in docs/reference/performance.md; its line with date, machine and commit only without --only",
     )
     given = parser.parse_args()
+    on_page = [name for name in SECTIONS if marker(name) in PAGE.read_text(encoding="utf-8")]
     machine = describe_run(is_quick=given.quick)
     print(machine, flush=True)
     if given.write and not given.only:
         write("machine", machine)
     began, failed = time.monotonic(), list[str]()
-    for name in given.only or [name for name, section in SECTIONS.items() if section.is_default]:
+    for name in given.only or on_page:
         print(f"\n## {name}\n", flush=True)
         table = measure(name, is_quick=given.quick)
         print(table or FAILED, flush=True)
         if not table:
             failed.append(name)
-        if given.write:  # also after a failure: an old table must not stand under the new date
+        if given.write and name in on_page:  # also after a failure: an old table must not stand under the new date
             write(name, table or FAILED)
     note(f"\nFinished in {(time.monotonic() - began) / 60:.1f} min.")
     if failed:
@@ -134,9 +137,13 @@ def processor() -> str:
     return (name[1] if name else platform.machine()) + vectors
 
 
+def marker(name: str) -> str:
+    return f"<!-- benchmark: {name} -->\n"
+
+
 def write(name: str, text: str) -> None:
     """Replace what stands between a section's markers in the page."""
-    start, end = f"<!-- benchmark: {name} -->\n", "<!-- end -->\n"
+    start, end = marker(name), "<!-- end -->\n"
     before, _, rest = PAGE.read_text(encoding="utf-8").partition(start)
     old, found, after = rest.partition(end)
     if not found or "<!-- benchmark:" in old:

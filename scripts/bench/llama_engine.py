@@ -1,4 +1,4 @@
-"""The llama.cpp engine over HTTP, on one node and on three, compared with `llama-bench` alone and with three RPC servers.
+"""Both engines over HTTP, compared with `llama-bench`: on one node, and on three against three RPC servers.
 
     python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--shapes dense moe hybrid]
 
@@ -30,6 +30,14 @@ from scripts.bench.tables import header, row, spread
 
 PROMPT_TOKENS, ANSWER_TOKENS, STAGES = 128, 48, 3
 PATIENCE_SECONDS = 300.0
+PAIRS = (
+    ("meshinfer, llama.cpp engine", "llama", 1, "`llama-bench`", "1"),
+    ("meshinfer, MLX engine", "mlx", 1, "`llama-bench --repack 0`", "0"),
+    ("meshinfer, llama.cpp engine, three nodes", "llama", STAGES, "three RPC servers", "1"),
+)
+"""Our row, its engine and its nodes; then the row that alternates with it, and its value of `--repack`."""
+MLX_SHAPES = ("dense", "moe")
+"""Those whose GGUF files the MLX engine reads."""
 Rates = tuple[float, float]
 """Tokens per second of prefill and decode."""
 
@@ -53,26 +61,29 @@ def main() -> None:
         "decode, tokens/s",
     )
     with agent_group(OneMachine, assets.STORE, STAGES, 5 * GIB) as group:
-        group.engines = ("llama",)
         for shape, file in files.items():
             bench = [str(programs / "llama-bench"), "-m", str(file), "-t", given.threads]
-            measured = compare(group, ModelId(f"bench/{shape}"), bench, programs, given.threads, given.rounds)
+            measured = compare(group, shape, bench, programs, given.threads, given.rounds)
             for index, (name, runs) in enumerate(measured.items()):
                 row("" if index else SHAPES[shape].title, name, *map(spread, zip(*runs, strict=True)))
 
 
 def compare(
-    group: AgentGroup[OneMachine], model: ModelId, bench: Sequence[str], programs: Path, threads: str, rounds: int
+    group: AgentGroup[OneMachine], shape: str, bench: Sequence[str], programs: Path, threads: str, rounds: int
 ) -> dict[str, list[Rates]]:
-    """One model has one instance, so each placement alternates with `llama-bench` and the two follow each other."""
-    measured: dict[str, list[Rates]] = {}
-    for count, ours, theirs in ((1, "one node", "`llama-bench`"), (STAGES, "three nodes", "three RPC servers")):
-        group.place(group.node_ids()[:count], model)
-        answer(group, model, 8, 4)
+    """One model has one instance, so each placement alternates with `llama-bench`, and the pairs follow each other."""
+    model, measured = ModelId(f"bench/{shape}"), dict[str, list[Rates]]()
+    for ours, engine, count, theirs, repack in PAIRS:
+        takes_part = engine != "mlx" or shape in MLX_SHAPES
+        if takes_part:
+            group.engines = (engine,)
+            group.place(group.node_ids()[:count], model)
+            answer(group, model, 8, 4)
         with rpc_servers(programs, count, threads) if count > 1 else contextlib.nullcontext([]) as options:
             for _ in range(rounds):
-                measured.setdefault(theirs, []).append(llama_bench([*bench, *options]))
-                measured.setdefault(f"meshinfer, {ours}", []).append(answer(group, model, PROMPT_TOKENS, ANSWER_TOKENS))
+                measured.setdefault(theirs, []).append(llama_bench([*bench, "--repack", repack, *options]))
+                if takes_part:
+                    measured.setdefault(ours, []).append(answer(group, model, PROMPT_TOKENS, ANSWER_TOKENS))
     return measured
 
 
