@@ -5,6 +5,8 @@
 The stage has eight middle layers of a GGUF file with random Q4_K_M weights. Both sides stay loaded and alternate in each round.
 Wine's side is the environment of `./scripts/test-windows`, whose llama.cpp is built by MinGW with the same instructions as
 the Linux side. Channels and scheduling are not measured. About two minutes on an idle machine, once that environment exists.
+
+MinGW's OpenMP is slow under Wine, and about halves decode with two threads. Microsoft's compiler has another runtime.
 """
 
 from __future__ import annotations

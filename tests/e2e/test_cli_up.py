@@ -27,6 +27,8 @@ from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import get, wait_until
 
+pytestmark = pytest.mark.ci
+
 MODEL = "smollm2-135m"
 
 

@@ -15,6 +15,7 @@ from tests.e2e.coding_agents import launch
 
 WHY_NOT = needs_root("ip", "unshare", "npm")
 pytestmark = [
+    pytest.mark.ci,
     pytest.mark.root,
     pytest.mark.timeout(900),  # the first test also installs the programs
     pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),

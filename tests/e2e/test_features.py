@@ -29,6 +29,8 @@ from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
 from tests.engine.mlx.vision_models import write_model
 
+pytestmark = pytest.mark.ci
+
 LAYERS = {"alpha": 3, "beta": 2}
 
 

@@ -24,7 +24,11 @@ from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests.e2e.mesh import FRANCE, PLACE_SECONDS, SETTLE_SECONDS
 from tests.transport.real_transports import OTHER_KEY
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())]
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.root,
+    pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
+]
 
 Room = AgentGroup[WifiLaptops]
 Inbound = Literal["open", "drop", "reject", "nat"]

@@ -17,6 +17,8 @@ from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, agent_g
 from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, RunningAnswer, ask
 
+pytestmark = pytest.mark.ci
+
 TOKENS = 48
 STORY = "Write a story about a laptop."
 ALONE = """

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.real_agents.machines import busy_cores
 from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, get, local_mesh, wait_until
+
+pytestmark = pytest.mark.ci
 
 
 def test_busy_node_gets_the_same_blocks_over_a_direct_channel(tmp_path: Path, model_store: Path) -> None:

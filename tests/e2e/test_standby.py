@@ -5,7 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, RunningAnswer, ask, get, local_mesh, wait_until
+
+pytestmark = pytest.mark.ci
 
 STORY = "Write a story about a laptop."
 TOKENS = 64

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.real_templates import real_template
@@ -11,6 +13,8 @@ from meshinfer_testing.text import write_tiny_text
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, local_mesh
 from tests.engine.mlx.every_model import write_weights
+
+pytestmark = pytest.mark.ci
 
 MODEL = "unusual"
 NO_ARGUMENTS = {"type": "object", "properties": {}, "additionalProperties": False}

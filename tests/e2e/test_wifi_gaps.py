@@ -21,6 +21,7 @@ from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests import slow_except
 
 pytestmark = [
+    pytest.mark.ci,
     pytest.mark.root,
     pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
     pytest.mark.timeout(600),

@@ -52,6 +52,8 @@ from tests.pipeline.pipeline_kit import (
     write_tiny_llama,
 )
 
+pytestmark = pytest.mark.ci
+
 REFUSAL_SECONDS = 0.5
 
 StartPipeline = Callable[..., PipelineUnderTest]

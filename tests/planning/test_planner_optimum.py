@@ -31,6 +31,8 @@ from meshinfer.topology.speed import NodeSpeed, is_plausible
 from tests import slow_except
 from tests.planning.planning_cases import models, topologies, workloads
 
+pytestmark = pytest.mark.ci
+
 ANYTHING = Constraints()
 CLOSE = 1.01
 """The planner promises to be within 1 % of the optimum. The searches are more accurate."""

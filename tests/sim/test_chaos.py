@@ -38,6 +38,8 @@ from meshinfer_testing.chaos import (
 from meshinfer_testing.chaos_simulation import play
 from tests import slow_except
 
+pytestmark = pytest.mark.ci
+
 SEEDS = 1
 SCENARIOS = scenarios()
 COMMON_SECONDS = 10.0

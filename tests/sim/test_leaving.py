@@ -28,6 +28,8 @@ from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import LEASE, PLACE, Lease, LeaseAnswer, Place, Placed
 from tests.sim.whole_agents import cluster_of_small_model, simulate, three_of
 
+pytestmark = pytest.mark.ci
+
 Clock = trio.testing.MockClock
 SLOW = replace(SPEED, load_seconds=2.0)
 """Loads are long enough to be recognised in a pause."""

@@ -25,6 +25,8 @@ from meshinfer.wire.codec import encode
 from tests import slow_except
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
+pytestmark = pytest.mark.ci
+
 NOTICE_SECONDS = 3.0
 """Time after which a lost node is in no topology any more, if it used to answer quickly."""
 TWO_PERIODS_SECONDS = 4.0

@@ -13,6 +13,8 @@ from meshinfer.testing.phantoms import SMALL_PHANTOMS
 from meshinfer.testing.simulate import MODELS, against_best, rounds, table, worse_than
 from tests import slow_except
 
+pytestmark = pytest.mark.ci
+
 CHAT = Workload(context_tokens=4096, concurrency=1)
 LONG = Workload(context_tokens=8192, concurrency=1, prompt_tokens=6000, output_tokens=64)
 BATCH = Workload(context_tokens=2048, concurrency=4, objective="throughput")

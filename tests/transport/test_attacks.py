@@ -39,6 +39,8 @@ from meshinfer.transport.libp2p.hardening import STREAMS_PER_PEER
 from meshinfer.transport.libp2p.identity import peer_id_of
 from tests.transport.real_transports import OTHER_KEY, PATIENCE_SECONDS, Nodes, connect, until
 
+pytestmark = pytest.mark.ci
+
 GOSSIP, CALLS, PING = "/meshsub/1.1.0", "/meshinfer/calls/1", "/ipfs/ping/1.0.0"
 
 

@@ -227,6 +227,7 @@ def _watched(parameters: Any, report: Callable[[float], None] = lambda _: None) 
 def _load_file(file: Path, parameters: Any) -> int | None:
     # Mapped weights would count as free memory, and those that are repacked would be resident twice. N-gram tables stay mapped.
     parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_ON
+    # Repacking stays on. With AVX2 it slows long Q4_K batches, but wins at 9 rows (speculative decoding), and up to 2x for Q4_0.
     return lc.llama_model_load_from_file(str(file).encode(), parameters)
 
 

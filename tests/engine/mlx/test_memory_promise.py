@@ -36,6 +36,8 @@ from tests.engine.mlx.tiny_models import config_of, make_model
 from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("context", "sessions", "kv_format"), [pytest.param(1024, 1, "q8", marks=pytest.mark.slow), (1024, 2, "f16")]

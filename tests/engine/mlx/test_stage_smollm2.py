@@ -17,6 +17,8 @@ from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.wire.records import Sampling
 from tests import slow_except
 
+pytestmark = pytest.mark.ci
+
 QUESTION = "What is the capital of France?"
 NEW_TOKENS = 12
 GREEDY = Sampling(seed=0, temperature=0.0)

@@ -22,7 +22,7 @@ from tests.engine.mlx.cpu.greedy_kit import greedy_logits
 from tests.engine.mlx.tiny_models import CONFIGS, USUAL, config_of, make_model
 
 LIBRARY = prepare_process().kernels.path
-pytestmark = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)]
 
 PACKINGS = {"dense": {}, "4-bit": {"group_size": 32, "bits": 4}}
 NOT_IN_MLX = {"afm7, 4-bit"}
