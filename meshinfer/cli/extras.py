@@ -18,6 +18,8 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.models.formats.extras import (
+    HEIC,
+    HEIC_PACKAGE,
     LLAMA,
     VLM,
     VLM_PACKAGE,
@@ -33,10 +35,11 @@ from meshinfer.transport.home_lock import api_of
 INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
 
 _Result = TypeVar("_Result")
-_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp"}
+_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp", HEIC: f"{HEIC_PACKAGE} (GPL)"}
 _USES = {
     VLM: "for images, and for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
     LLAMA: "a second engine, for any GGUF file and any GPU",
+    HEIC: "for HEIC photos on Python 3.15; older Pythons have a decoder without it",
 }
 _AGENT_LOOKS_SECONDS = 20.0
 """How long to wait until the agent announces a new extra. It polls every 2 s, and first lists the devices of an engine."""
@@ -103,16 +106,23 @@ def _can_ask() -> bool:
 
 
 def _install(extra: str, home: Path, api_key: str) -> None:
+    install_extra(extra)
+    await_announcement(extra, home, api_key)
+
+
+def install_extra(extra: str) -> None:
+    """Install an extra into this environment. Raises MeshinferError if that fails."""
     if extra == LLAMA:
         from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
 
         install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
+    elif extra == HEIC:
+        install_packages(HEIC_PACKAGE)
     else:
         # Without its own requirements, which are for video, audio, training and its server, and could replace libraries of a
         # running agent. It comes last, because an agent announces the extra as soon as it is there.
         install_packages(*VLM_REQUIREMENTS)
         install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")
-    await_announcement(extra, home, api_key)
 
 
 def await_announcement(extra: str, home: Path, api_key: str) -> None:

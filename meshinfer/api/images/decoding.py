@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import binascii
 import hashlib
+import importlib
 import io
 import math
 import re
 from contextlib import suppress
 from urllib.parse import unquote_to_bytes
 
-import pi_heif
 from PIL import ExifTags, ImageCms
 from PIL import Image as Pillow
 
 from meshinfer.base.errors import BadInput
+from meshinfer.models.formats.extras import HEIC, install_command
 from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image
 
 MAX_PIXELS = 8192 * 8192
@@ -29,12 +30,12 @@ LOW_DETAIL_SIDE = 512
 """As in OpenAI's API."""
 _MAX_SIDE = 16_384
 
-pi_heif.register_heif_opener(thumbnails=False, depth_images=False, aux_images=False)
 Pillow.init()
 Pillow.MAX_IMAGE_PIXELS = None  # `_open` has the limits
-_FORMATS = [name for name in ("JPEG", "PNG", "WEBP", "GIF", "AVIF", "HEIF", "BMP", "TIFF") if name in Pillow.OPEN]
+_FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "AVIF", "HEIF", "BMP", "TIFF")
 """Not all of Pillow's: some run other programs."""
 _EXPECTED = "PNG, JPEG, WebP, GIF, HEIC, AVIF, BMP or TIFF"
+_HEIF_HEADER = re.compile(rb"....ftyp(he[iv][cxms]|m[is]f1)", re.DOTALL)
 
 _TURNS = {
     2: Pillow.Transpose.FLIP_LEFT_RIGHT,
@@ -82,6 +83,11 @@ def decode(file: bytes, *, is_low_detail: bool = False) -> Image:
     except BadInput:
         raise
     except Pillow.UnidentifiedImageError:
+        if _HEIF_HEADER.match(file) and "HEIF" not in Pillow.OPEN:
+            raise BadInput(
+                "is a HEIC photo, and this node has no decoder for that format",
+                do=f"run `{install_command(HEIC)}` on it, or send a JPEG",
+            ) from None
         raise BadInput("is not an image in a known format", expected=_EXPECTED) from None
     except MemoryError:
         raise BadInput("does not fit into this node's free memory", do="send a smaller image") from None
@@ -116,9 +122,21 @@ def _decode(file: bytes, is_low_detail: bool) -> Image:
     return Image(hashlib.sha256(out.getbuffer()).digest(), *picture.size, out.getvalue())
 
 
+def _load_heif_decoder() -> None:
+    """Register a decoder, if one is installed by now. pillow-heif comes first, because pi-heif gets no more fixes."""
+    importlib.invalidate_caches()
+    for name in ("pillow_heif", "pi_heif"):
+        with suppress(ImportError):
+            library = importlib.import_module(name)
+            library.register_heif_opener(thumbnails=False, depth_images=False, aux_images=False)
+            return
+
+
 def _open(file: bytes) -> Pillow.Image:
     """Reads only the header."""
-    picture = Pillow.open(io.BytesIO(file), formats=_FORMATS)
+    if _HEIF_HEADER.match(file) and "HEIF" not in Pillow.OPEN:
+        _load_heif_decoder()
+    picture = Pillow.open(io.BytesIO(file), formats=[name for name in _FORMATS if name in Pillow.OPEN])
     is_baseline_jpeg = picture.format in ("JPEG", "MPO") and not picture.info.get("progressive")
     most = MAX_JPEG_PIXELS if is_baseline_jpeg else MAX_PIXELS
     if picture.width * picture.height > most:

@@ -1,6 +1,7 @@
 """Which models need an optional extra of meshinfer, and whether this node has it.
 
 `vlm` is mlx-vlm, for model types that mlx-lm lacks (`engine.mlx.vlm`). `llama` is llama.cpp, the second engine (`engine.llama`).
+`heic` is pillow-heif, which decodes HEIC photos where pi-heif has no wheel (`api.images.decoding`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,9 @@ from importlib import metadata
 from typing import Any
 
 from meshinfer.base.errors import BadInput, MissingExtra
+
+HEIC = "heic"
+HEIC_PACKAGE = "pillow-heif"
 
 LLAMA = "llama"
 LLAMA_PACKAGE, LLAMA_VERSION = "llama-cpp-python", "0.3.38"
@@ -51,7 +55,8 @@ def needed_extra(config: Mapping[str, Any]) -> str:
 def installed_extras() -> tuple[str, ...]:
     """The extras of this environment. Reads the disk, so an installation counts at once."""
     pinned = {LLAMA: (LLAMA_PACKAGE, LLAMA_VERSION), VLM: (VLM_PACKAGE, VLM_VERSION)}
-    return tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
+    extras = tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
+    return (*extras, HEIC) if _version(HEIC_PACKAGE) else extras
 
 
 def _version(package: str) -> str:

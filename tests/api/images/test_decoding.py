@@ -6,7 +6,9 @@ import base64
 import hashlib
 import io
 import random
+import runpy
 import struct
+import sys
 import zlib
 from typing import Any
 from urllib.parse import quote, quote_from_bytes
@@ -14,6 +16,7 @@ from urllib.parse import quote, quote_from_bytes
 import pytest
 from PIL import ExifTags, Image, ImageCms, ImageOps
 
+from meshinfer.api.images import decoding
 from meshinfer.api.images.decoding import decode, file_in
 from meshinfer.base.errors import BadInput
 from meshinfer.wire.images import MAX_IMAGE_PIXELS
@@ -64,6 +67,18 @@ def test_exif_orientation_is_applied_once(kind: str):
         expected = ImageOps.exif_transpose(Image.open(io.BytesIO(file)))
         assert (_pixels(file).size, _pixels(file).tobytes()) == (expected.size, expected.tobytes())
         assert expected.size == ((40, 24) if orientation < 5 else (24, 40))
+
+
+def test_without_a_decoder_only_heic_is_refused_until_one_is_installed(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delitem(Image.OPEN, "HEIF", raising=False)
+    with monkeypatch.context() as missing:
+        for name in ("pi_heif", "pillow_heif"):
+            missing.setitem(sys.modules, name, None)
+        decode_anew = runpy.run_path(decoding.__file__)["decode"]
+        assert decode_anew(saved(flag(), "AVIF")).width == flag().width
+        with pytest.raises(BadInput, match=r"no decoder.*`meshinfer extras install heic`"):
+            decode_anew(HEIC_PORTRAIT.read_bytes())
+    assert decode_anew(HEIC_PORTRAIT.read_bytes()).width == flag().height
 
 
 def test_a_heic_portrait_is_upright():
