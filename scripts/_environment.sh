@@ -8,8 +8,9 @@
 # so that a second run costs one comparison and not a conversation with a package index. The machine's
 # own configuration of pip (mirrors, certificates, caches) stays in force, except for where it installs.
 #
-#   MESHINFER_VENV     another place for the environment than .venv (on macOS: see _default_venv)
-#   MESHINFER_PYTHON   the Python to make it with, instead of the first fitting one
+#   MESHINFER_VENV           another place for the environment than .venv (on macOS: see _default_venv)
+#   MESHINFER_PYTHON         the Python to make it with, instead of the first fitting one
+#   MESHINFER_FETCH_PYTHON   yes or no: the reply to the offer to download a Python
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -22,38 +23,80 @@ fi
 
 # --- Python ------------------------------------------------------------------------------------
 
-_is_recent() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
+# The Pythons for which scripts/check-wheels finds all wheels.
+_is_supported() {
+    "$1" -c 'import sys, sysconfig
+sys.exit(not (3, 11) <= sys.version_info < (3, 16) or sys.implementation.name != "cpython"
+         or bool(sysconfig.get_config_var("Py_GIL_DISABLED")))' >/dev/null 2>&1
+}
 
 # MLX has no wheel for an Intel Python on macOS, such as that of a Homebrew or Anaconda migrated from an older Mac.
 _fits() {
-    _is_recent "$1" && { [ "$system" != Darwin ] || [ "$("$1" -c 'import platform; print(platform.machine())')" = arm64 ]; }
+    _is_supported "$1" && { [ "$system" != Darwin ] || [ "$("$1" -c 'import platform; print(platform.machine())')" = arm64 ]; }
 }
+
+# Without a terminal, the reply is no.
+_may_fetch() {
+    reply=${MESHINFER_FETCH_PYTHON:-}
+    if [ -z "$reply" ] && [ -t 0 ]; then
+        printf '%s [y/N] ' "$1" >&2
+        read -r reply || return 1
+    fi
+    case "$reply" in [yY] | [yY][eE][sS]) return 0 ;; *) return 1 ;; esac
+}
+
+# Prints the path of a Python that uv downloads. A uv that is fetched for this is deleted again, and the PATH stays as it is.
+_fetch_python() (
+    if uv=$(command -v uv); then
+        _may_fetch "Download Python 3.13 with uv?" || exit 1
+    else
+        url=https://astral.sh/uv/install.sh
+        _may_fetch "Run $url to get uv, and download Python 3.13 with it?" || exit 1
+        scratch=$(mktemp -d) || exit 1
+        trap 'rm -rf "$scratch"' EXIT
+        if command -v curl >/dev/null 2>&1; then curl -fsSL "$url"; else wget -nv -O - "$url"; fi >"$scratch/install.sh" || exit 1
+        UV_INSTALL_DIR=$scratch UV_UNMANAGED_INSTALL=$scratch sh "$scratch/install.sh" >&2 || exit 1
+        uv=$scratch/uv
+    fi
+    # A uv for Intel processors would take a Python for them.
+    if [ "$system" = Darwin ]; then request=cpython-3.13-macos-aarch64-none; else request=3.13; fi
+    UV_PYTHON_INSTALL_BIN=0 "$uv" python install "$request" >&2 &&
+        "$uv" python find --system --no-project "$request"
+)
 
 _find_python() {
     # The system's choice first. Newer ones last: a new Python waits months for everybody's wheels.
     if [ -n "${MESHINFER_PYTHON:-}" ]; then
         set -- "$MESHINFER_PYTHON"
     else
-        set -- python3 python3.13 python3.12 python3.11 python3.14
+        set -- python3 python3.13 python3.12 python3.11 python3.14 python3.15
         if [ "$system" = Darwin ]; then # these may come after an Intel Python on the PATH
             set -- "$@" /opt/homebrew/bin/python3.1[1-9] /Library/Frameworks/Python.framework/Versions/3.1*/bin/python3
         fi
+        set -- "$@" "${PYENV_ROOT:-$HOME/.pyenv}"/versions/3.*/bin/python3 \
+            "${UV_PYTHON_INSTALL_DIR:-${XDG_DATA_HOME:-$HOME/.local/share}/uv/python}"/cpython-3.*/bin/python3
     fi
-    found=$("$1" --version 2>/dev/null || echo none) needed="Python 3.11 or newer"
+    found=$("$1" --version 2>/dev/null || echo none) needed="CPython 3.11 to 3.15, not free-threaded"
     for candidate in "$@"; do
         if _fits "$candidate"; then
             command -v "$candidate"
             return
-        elif _is_recent "$candidate"; then
+        elif _is_supported "$candidate"; then
             found="$(command -v "$candidate"), which is for Intel processors" needed="a Python for Apple silicon"
         fi
     done
     say "meshinfer needs $needed; found: $found."
+    if [ -n "${MESHINFER_PYTHON:-}" ]; then
+        say "Set MESHINFER_PYTHON to another Python, or unset it."
+        return 1
+    fi
+    if _fetch_python; then return; fi
     case "$system" in
-        Darwin) say "Install one from https://www.python.org/downloads/, or with:   /opt/homebrew/bin/brew install python@3.13" ;;
+        Darwin) say "Install Python 3.13 from python.org, or with:   /opt/homebrew/bin/brew install python@3.13" ;;
         *) say "Install one with your package manager: apt-get install python3.11, dnf install python3.12, …" ;;
     esac
-    say "To use one that is not on the PATH:   MESHINFER_PYTHON=/path/to/python3 $0"
+    say "To download one with uv (astral.sh):   MESHINFER_FETCH_PYTHON=yes $0"
+    say "To use one that is not on the PATH:    MESHINFER_PYTHON=/path/to/python3 $0"
     return 1
 }
 
@@ -92,15 +135,18 @@ _install_system() {
     fi
 }
 
-# All that the system has to have before pip can do the rest: named, and installed, in one go.
-# usage: _prepare_linux PYTHON
-_prepare_linux() {
-    # Said here, since pip would only say "no matching distribution".
+# Said here, since pip would only say "no matching distribution".
+_check_linux() {
     if ! getconf GNU_LIBC_VERSION >/dev/null 2>&1; then
         say "MLX, the engine, is published for Linux systems with glibc 2.35 or newer; this one has another C library."
         say "Use Debian 12, Ubuntu 22.04, Fedora 36 or newer (a container will do)."
         return 1
     fi
+}
+
+# All that the system has to have before pip can do the rest: named, and installed, in one go.
+# usage: _prepare_linux PYTHON
+_prepare_linux() {
     if ! "$1" -c 'import ensurepip, venv' >/dev/null 2>&1; then
         version=$("$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
         _install_system "Python's venv module" "python$version-venv" python3 python || return 1
@@ -165,10 +211,14 @@ _pip() {
         "$PYTHON" -m pip --disable-pip-version-check "$@"
 }
 
+_has_chosen_python() { [ -z "${MESHINFER_PYTHON:-}" ] || [ "$("$MESHINFER_PYTHON" -V 2>&1)" = "$("$PYTHON" -V 2>&1)" ]; }
+
+_is_usable() { { _has_chosen_python && _fits "$PYTHON" && "$PYTHON" -m pip --version; } >/dev/null 2>&1; }
+
 _is_current() {
     for kind in "$@"; do
         if [ -x "$venv/bin/python" ] && [ "$(cat "$venv/.meshinfer-$kind" 2>/dev/null)" = "$(_stamp_text)" ]; then
-            _is_whole
+            _has_chosen_python && _is_whole
             return
         fi
     done
@@ -178,7 +228,7 @@ _is_current() {
 # usage: _install runtime|dev
 _install() {
     if [ "$1" = runtime ]; then
-        _pip install -e "$root"
+        _pip install -e "$root" --prefer-binary # an older wheel, if the newest release would need a compiler
     else
         _pip install --require-hashes --no-deps -r "$root/requirements-dev.txt" && _pip install -e "${root}[dev]"
     fi
@@ -188,6 +238,14 @@ _install() {
 _prepare_engine() {
     "$PYTHON" -P -c 'import meshinfer.transport.libp2p' || return 1
     "$PYTHON" -P -m meshinfer.runner accelerator || CUDA_VISIBLE_DEVICES='' "$PYTHON" -P -m meshinfer.runner accelerator
+}
+
+# For scripts that need only uv.   →   uv is the one on the PATH, or one from the package index in build/uv
+provide_uv() {
+    uv=$(command -v uv || echo "$root/build/uv/bin/uv")
+    if [ ! -x "$uv" ]; then
+        base=$(_find_python) && "$base" -m venv "$root/build/uv" && (PYTHON=$root/build/uv/bin/python && _pip install --quiet uv)
+    fi
 }
 
 # usage: environment runtime|dev   →   PYTHON is the environment's interpreter
@@ -202,12 +260,16 @@ environment() {
     if _is_current $wanted; then return; fi
 
     if [ "$system" = Darwin ]; then _check_mac || return 1; fi
-    base=$(_find_python) || return 1
+    if [ "$system" = Linux ]; then _check_linux || return 1; fi
+    if _is_usable; then base=""; else base=$(_find_python) || return 1; fi
     log=$(mktemp) || return 1
     trap 'rm -f "$log"' EXIT
-    if [ "$system" = Linux ]; then _prepare_linux "$base" || return 1; fi
-    if ! { _fits "$PYTHON" && "$PYTHON" -m pip --version; } >/dev/null 2>&1; then
+    if [ "$system" = Linux ]; then _prepare_linux "${base:-$PYTHON}" || return 1; fi
+    replaced=${venv%/}.replaced
+    if [ -n "$base" ]; then
         say "Making a virtual environment in $venv with $("$base" --version)"
+        # The old packages stay until their extras are restored, also if this run fails.
+        if [ -d "$venv/lib" ] && [ ! -e "$replaced" ]; then mv "$venv/lib" "$replaced" || return 1; fi
         "$base" -m venv --clear "$venv" || return 1
     fi
     if [ -z "${MESHINFER_VENV:-}" ] && [ "$venv" != "$root/.venv" ]; then
@@ -231,6 +293,7 @@ environment() {
         tail -n 20 "$log" >&2
         return 1
     fi
+    if [ -d "$replaced" ]; then "$PYTHON" -P -m meshinfer.cli.replaced_environment "$replaced" && rm -rf "$replaced"; fi
     # From the source package, so that all machines test one build. The wheel stays in meshinfer's cache directory.
     if [ "$1" = dev ]; then "$PYTHON" -P -m meshinfer engine install --compile --backend cpu --home "$venv/no-agent" >&2 || return 1; fi
     _stamp_text >"$venv/.meshinfer-$1"

@@ -11,6 +11,16 @@ jobs:
   tests:
     uses: ./.github/workflows/tests.yml
 
+  dependencies:
+    name: Dependencies need no compiler
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: ./scripts/check-wheels
+
   wheels:
     name: Wheel for ${{ matrix.processor }}
     strategy:
@@ -37,7 +47,7 @@ jobs:
 
   draft:
     name: Draft release
-    needs: [tests, wheels]
+    needs: [tests, dependencies, wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -56,4 +66,4 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           awk '/^## / { part++; next } part == 1' CHANGELOG.md >notes.md
-          gh release create "$GITHUB_REF_NAME" dist/*.whl --draft --verify-tag --notes-file notes.md
+          gh release create "$GITHUB_REF_NAME" dist/*.whl meshinfer/cli/share/install.ps1 --draft --verify-tag --notes-file notes.md

@@ -19,6 +19,7 @@ import pytest
 from packaging.utils import parse_wheel_filename
 
 from meshinfer.cli.share import fetch
+from meshinfer.cli.share.command import write_installers
 from meshinfer.cli.share.server import ShareServer
 from meshinfer.cli.share.wheels import needed, pack, pip_wheel
 from meshinfer.engine.mlx.cpu.build import spare_mlx
@@ -148,10 +149,24 @@ def test_wheels_for_another_python_are_named(tmp_path: Path, monkeypatch: pytest
         fetch.main()
 
 
+@pytest.mark.posix("a shell script")
+def test_a_laptop_without_the_shared_python_is_told_how_to_get_it(tmp_path: Path):
+    write_installers(tmp_path, "3.99", "linux-x86_64")
+    variables = {"HOME": str(tmp_path), "PATH": os.defpath, "MESHINFER_PYTHON": sys.executable}
+    done = subprocess.run(["sh", tmp_path / "install.sh"], env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "`uv python install 3.99`" in done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.posix("tests/cli/test_install_windows.py has this for Windows")
 @pytest.mark.timeout(1200)  # pip takes a minute of CPU time
 def test_a_laptop_without_internet_gets_meshinfer_with_one_line(tmp_path: Path):
+    app = tmp_path / ".local" / "share" / "meshinfer-app"  # of an earlier installation, with another Python
+    (app / "bin").mkdir(parents=True)
+    (app / "bin" / "python").symlink_to("/bin/sh")
+    with zipfile.ZipFile(pack(metadata.distribution("mlx-vlm"), tmp_path)) as extra:
+        extra.extractall(app / "lib" / "python3.10" / "site-packages")
     share = [sys.executable, "-m", "meshinfer.cli", "share", "--host", "127.0.0.1", "--port", "0"]
     with subprocess.Popen(share, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
@@ -167,3 +182,6 @@ def test_a_laptop_without_internet_gets_meshinfer_with_one_line(tmp_path: Path):
     done = subprocess.run([command, "version"], env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=True)
     assert done.stdout.startswith("meshinfer ")
     assert "llama.cpp is installed" in installed.stdout
+    (packages,) = app.glob("lib/*/site-packages")
+    assert (packages / "mlx_vlm").is_dir()
+    assert not app.with_suffix(".replaced").exists()

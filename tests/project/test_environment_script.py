@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from scripts.check_wheels import PYTHONS
+
 SCRIPTS = Path(__file__).parents[2] / "scripts"
-TOOLS = ("cat", "cksum", "cp", "cut", "dirname", "env", "ln", "mkdir", "mktemp", "rm", "sh", "tail", "touch")
+TOOLS = ("cat", "cksum", "cp", "cut", "dirname", "env", "ln", "mkdir", "mktemp", "mv", "rm", "sh", "tail", "touch")
 PYTHON = """
 case "$*" in
-    -V | --version) echo Python 3.12.0 ;;
+    -V | --version) echo Python VERSION.0 ;;
+    *version_info*) exec "REAL" -S -c "FACTS
+$2" ;;
+    *replaced_environment*) cp -R "$4" "${0%/*}/../restored" ;;
     *platform.machine*) echo MACHINE ;;
-    "-m venv --clear "*) rm -rf "$4" && mkdir -p "$4/bin" && cp "$0" "$4/bin/python" ;;
+    "-m venv --clear "*) rm -rf "$4" && mkdir -p "$4/bin" "$4/lib" && cp "$0" "$4/bin/python" ;;
     *" install -e "*)
+        [ -z "${OFFLINE:-}" ] || exit 1
         mkdir -p "$CHECKOUT/meshinfer/_vendor/libp2p" "$CHECKOUT/meshinfer/api/web/vendor"
         touch "$CHECKOUT/meshinfer/api/web/vendor/preact.js" "${0%/*}/../meshinfer.pth" ;;
     *"import meshinfer") [ -f "${0%/*}/../meshinfer.pth" ] ;;
+esac
+"""
+UV = """
+case "$2" in
+    install) cp "$PATH/download" "$HOME/fetched" ;;
+    find) echo "$HOME/fetched" ;;
 esac
 """
 
@@ -33,7 +47,10 @@ class Mac:
         self.checkout = self.home / "Documents" / "a checkout"
         (self.checkout / "scripts").mkdir(parents=True)
         self.programs.mkdir()
-        shutil.copy(SCRIPTS / "_environment.sh", self.checkout / "scripts")
+        script = (SCRIPTS / "_environment.sh").read_text(encoding="utf-8")
+        for place in ("/opt/homebrew", "/Library/Frameworks"):  # hide the Pythons of a real Mac
+            script = script.replace(place, "/nonexistent")
+        (self.checkout / "scripts" / "_environment.sh").write_text(script, encoding="utf-8")
         (self.checkout / "scripts" / "run").write_text(
             'set -eu\n. "$(dirname -- "$0")/_environment.sh"\nenvironment runtime || exit 1\necho "$PYTHON"\n'
         )
@@ -51,13 +68,24 @@ class Mac:
         (self.programs / name).write_text(f"#!/bin/sh\n{text}\n")
         (self.programs / name).chmod(0o755)
 
-    def python(self, name: str, machine: str) -> None:
-        self.program(name, PYTHON.replace("MACHINE", machine))
+    def python(self, name: str, machine: str = "arm64", version: str = "3.12") -> None:
+        """A real Python runs the script's probe, with the facts of `version`. A final t means free-threaded."""
+        facts = f"import sys, sysconfig; sys.version_info = (3, {version[2:].rstrip('t')}, 0); "
+        facts += f"sysconfig.get_config_var = lambda _: {version.endswith('t')}"
+        text = PYTHON.replace("MACHINE", machine).replace("VERSION", version).replace("FACTS", facts)
+        self.program(name, text.replace("REAL", sys.executable))
 
-    def run(self, **variables: str) -> subprocess.CompletedProcess[str]:
+    def version(self, **variables: str) -> str:
+        """Run the script, and return the version of the environment's Python."""
+        python = self.environment(**variables) / "bin" / "python"
+        return subprocess.check_output([python, "-V"], text=True).split()[1].removesuffix(".0")
+
+    def run(self, stdin: int = subprocess.DEVNULL, /, **variables: str) -> subprocess.CompletedProcess[str]:
         variables |= {"HOME": str(self.home), "PATH": str(self.programs), "CHECKOUT": str(self.checkout)}
         command = ["/bin/sh", self.checkout / "scripts" / "run"]
-        return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=30, check=False)
+        return subprocess.run(
+            command, stdin=stdin, env=variables, capture_output=True, text=True, timeout=30, check=False
+        )
 
     def environment(self, **variables: str) -> Path:
         done = self.run(**variables)
@@ -118,3 +146,58 @@ def test_a_mac_that_cannot_run_mlx_is_told_why(mac: Mac, name: str, text: str, r
     done = mac.run()
     assert done.returncode == 1
     assert reason in done.stderr
+
+
+@pytest.mark.parametrize("version", [PYTHONS[0], PYTHONS[-1]])
+@pytest.mark.parametrize("unfit", ["3.10", "3.14t", "3.16"])
+def test_a_python_without_wheels_is_passed_over(mac: Mac, unfit: str, version: str) -> None:
+    mac.python("python3", version=unfit)
+    mac.python(f"python{version}", version=version)
+    assert mac.version() == version
+
+
+@pytest.mark.parametrize("place", [".pyenv/versions/3.13.1", ".local/share/uv/python/cpython-3.13.1-macos"])
+def test_the_pythons_of_pyenv_and_uv_are_found(mac: Mac, place: str) -> None:
+    mac.python("python3", version="3.9")
+    (mac.home / place / "bin").mkdir(parents=True)
+    mac.python(str(mac.home / place / "bin" / "python3"), version="3.13")
+    assert mac.version() == "3.13"
+
+
+def test_a_named_python_replaces_the_environment_and_stays(mac: Mac) -> None:
+    mac.python("other", version="3.14")
+    assert (mac.version(), mac.version(MESHINFER_PYTHON="other")) == ("3.12", "3.14")
+    (mac.programs / "python3").unlink()
+    (mac.checkout / "pyproject.toml").write_text("an update")
+    assert mac.version() == "3.14"
+
+
+def test_an_unfit_environment_is_replaced_and_its_extras_outlive_a_failure(mac: Mac) -> None:
+    environment = mac.environment()
+    (environment / "lib" / "llama_cpp").touch()
+    mac.python(str(environment / "bin" / "python"), version="3.16")
+    assert mac.run(OFFLINE="1").returncode == 1
+    assert mac.version() == "3.12"
+    assert (environment / "restored" / "llama_cpp").exists()
+    assert list(environment.parent.iterdir()) == [environment]
+
+
+@pytest.mark.parametrize("has_uv", [True, False])
+@pytest.mark.parametrize(
+    ("typed", "variable", "agrees"),
+    [(b"y\n", "", True), (b"\n", "", False), (b"", "", False), (b"", "yes", True), (b"y\n", "no", False)],
+)
+def test_python_is_downloaded_only_with_consent(
+    mac: Mac, has_uv: bool, typed: bytes, variable: str, agrees: bool
+) -> None:
+    mac.python("python3", version="3.9")
+    mac.python("download", version="3.13")
+    mac.program("uv" if has_uv else "remote-uv", UV)
+    mac.program("curl", """touch "$HOME/curl"; echo 'cp "$PATH/remote-uv" "$UV_UNMANAGED_INSTALL/uv"' """)
+    keyboard, terminal = os.openpty()
+    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal, "rb"):
+        keys.write(typed)
+        done = mac.run(terminal if typed else subprocess.DEVNULL, MESHINFER_FETCH_PYTHON=variable)
+    assert (done.returncode == 0) == (mac.home / "fetched").exists() == agrees, done.stderr
+    assert (mac.home / "curl").exists() == (agrees and not has_uv)
+    assert ("MESHINFER_FETCH_PYTHON=yes" in done.stderr) != agrees

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 import meshinfer
+from scripts.check_wheels import PYTHONS, requirement_sets
 
 ROOT = Path(__file__).parents[2]
 
@@ -24,6 +26,29 @@ def test_the_lock_file_satisfies_every_requirement() -> None:
         versions = [version for name, version in locked if name == canonicalize_name(wanted.name)]
         assert versions, f"{line}: run ./scripts/lock"
         assert all(version in wanted.specifier for version in versions), f"{line}: run ./scripts/lock"
+
+
+def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert tuple(SpecifierSet(project["requires-python"]).filter(f"3.{minor}" for minor in range(30))) == PYTHONS
+    for installer in ("scripts/_environment.sh", "meshinfer/cli/share/install.ps1"):
+        assert f"version_info < (3, {int(PYTHONS[-1][2:]) + 1})" in (ROOT / installer).read_text(encoding="utf-8")
+
+
+def _on_a_mac(kind: str, python: str) -> dict[str, SpecifierSet]:
+    facts = {"sys_platform": "darwin", "python_version": python, "python_full_version": f"{python}.0"}
+    requirements = map(Requirement, requirement_sets()[kind])
+    return {each.name: each.specifier for each in requirements if not each.marker or each.marker.evaluate(facts)}
+
+
+@pytest.mark.parametrize(("python", "decoders"), [("3.14", ["pi-heif"]), ("3.15", [])])
+def test_a_heic_decoder_is_required_only_with_a_wheel_and_without_the_gpl(python: str, decoders: list[str]) -> None:
+    assert [name for name in _on_a_mac("meshinfer", python) if "heif" in name] == decoders
+
+
+@pytest.mark.parametrize("kind", ["extras", "lock file"])
+def test_a_mac_gets_no_opencv_that_lacks_a_wheel_for_macos_14(kind: str) -> None:
+    assert "5.1.0.95" not in _on_a_mac(kind, "3.13")["opencv-python"]
 
 
 def test_the_changelog_begins_with_this_version() -> None:

@@ -1,9 +1,10 @@
 # Installs meshinfer for this user, in Windows PowerShell 5.1 or PowerShell 7. Running it again updates it.
 # This file finds or fetches Python; meshinfer/system/windows/installation.py does the rest.
 #
-#   -From              a clone, or the address or folder of `meshinfer share`, or a folder with meshinfer's wheel.
-#                      By default this file's folder.
-#   MESHINFER_PYTHON   the Python to use, instead of the oldest that fits
+#   -From                    a clone, or the address or folder of `meshinfer share`, or a folder with meshinfer's wheel.
+#                            By default this file's folder.
+#   MESHINFER_PYTHON         the Python to use, instead of the oldest that fits
+#   MESHINFER_FETCH_PYTHON   yes or no: the reply to the offer to download a Python
 #
 # Keep it ASCII: Windows PowerShell reads it in the system's code page.
 param([string]$From)
@@ -20,7 +21,7 @@ $Download = @{
 function Get-FittingVersion([string]$Python) {
     $ErrorActionPreference = 'Continue' # Windows PowerShell takes a program's standard error for an error
     $probe = "import ensurepip, ssl, sys, sysconfig, venv; assert sysconfig.get_platform() == 'win-amd64'; " +
-        "assert sys.version_info >= (3, 13) and not sysconfig.get_config_var('Py_GIL_DISABLED'); " +
+        "assert (3, 13) <= sys.version_info < (3, 16) and not sysconfig.get_config_var('Py_GIL_DISABLED'); " +
         "assert 'WindowsApps' not in sys.base_prefix; print(*sys.version_info[:2], sep='.')"
     try { $version = & $Python -I -c $probe 2>$null } catch { return }
     if ("$version" -match '^\d+\.\d+$' -and (-not $SharedVersion -or $version -eq $SharedVersion)) { [version]$version }
@@ -40,7 +41,7 @@ function Get-InstalledPythons([string]$App) {
 function Find-Python([string]$App) {
     if ($env:MESHINFER_PYTHON) {
         if (Get-FittingVersion $env:MESHINFER_PYTHON) { return $env:MESHINFER_PYTHON }
-        $needed = if ($SharedVersion) { $SharedVersion } else { '3.13 or newer' }
+        $needed = if ($SharedVersion) { $SharedVersion } else { '3.13 to 3.15' }
         throw "MESHINFER_PYTHON is $env:MESHINFER_PYTHON, which is not Python $needed for x64."
     }
     # The Python of the previous installation, so that its packages can stay.
@@ -79,10 +80,22 @@ function Expand-Folder([string]$Archive, [string]$Folder, [string]$Target) {
     } finally { $zip.Dispose() }
 }
 
+# Without a terminal, the reply is no.
+function Confirm-Download {
+    $reply, $lack = $env:MESHINFER_FETCH_PYTHON, 'This laptop has no Python 3.13 to 3.15 for x64.'
+    if (-not $reply -and -not [Console]::IsInputRedirected) {
+        try { $reply = Read-Host "$lack Download Python $($Download.Version) from nuget.org? [y/N]" } catch { $reply = 'no' }
+    }
+    if ("$reply" -notmatch '^y(es)?$') {
+        throw "$lack Install Python $($Download.Version) from python.org, or set MESHINFER_FETCH_PYTHON to yes."
+    }
+}
+
 # A Python for meshinfer alone, without an installer: the other laptop's, or the Python project's package on nuget.org.
 function Install-Python([string]$App, [string]$Scratch) {
     $version = if ($SharedVersion) { $SharedVersion } else { $Download.Version }
     $archive, $folder = (Join-Path $Scratch 'python.zip'), (Join-Path $App "python-$version")
+    if (-not $SharedVersion) { Confirm-Download }
     Write-Host "Fetching Python $version into $folder"
     if ($SharedVersion) {
         Copy-Source "$From/python.zip" $archive

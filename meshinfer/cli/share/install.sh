@@ -9,19 +9,26 @@ command=$HOME/.local/bin/meshinfer
 
 say() { printf '%s\n' "$*" >&2; }
 
-# The Python for which the wheels were built comes first: some fit no other.
+# The wheels fit one minor version of CPython. MLX has none for an Intel Python on macOS.
+fits() {
+    "$1" -c 'import platform, sys, sysconfig, venv
+sys.exit("%d.%d" % sys.version_info[:2] != sys.argv[1] or sys.implementation.name != "cpython"
+         or bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+         or (sys.platform, platform.machine()) == ("darwin", "x86_64"))' "$built_for" 2>/dev/null
+}
+
 find_python() {
-    # MLX has no wheel for an Intel Python on macOS.
-    fits='import platform, sys, venv
-sys.exit(sys.version_info < (3, 11) or (sys.platform, platform.machine()) == ("darwin", "x86_64"))'
-    for candidate in "python$built_for" "$(uv python find --offline "$built_for" 2>/dev/null || true)" \
-        python3 python3.11 python3.12 python3.13 python3.14 /opt/homebrew/bin/python3.1[1-9]; do
-        if [ -n "$candidate" ] && "$candidate" -c "$fits" 2>/dev/null; then
+    for candidate in "${MESHINFER_PYTHON:-}" "python$built_for" python3 "/opt/homebrew/bin/python$built_for" \
+        "/Library/Frameworks/Python.framework/Versions/$built_for/bin/python3" \
+        "$(uv python find --offline "$built_for" 2>/dev/null || true)" \
+        "${PYENV_ROOT:-$HOME/.pyenv}/versions/$built_for".*/bin/python3 "$app/bin/python"; do
+        if fits "$candidate"; then
             printf '%s' "$candidate"
             return
         fi
     done
-    say "This laptop has no Python 3.11 or newer for its processor. It needs Python $built_for, as the other laptop has."
+    say "The other laptop's packages need Python $built_for, which this laptop does not have for its processor."
+    say "Install it, for example with \`uv python install $built_for\`, and run this again."
     exit 1
 }
 
@@ -33,7 +40,12 @@ main() {
     "$python" -c 'import sys, urllib.request as web
 exec(web.build_opener(web.ProxyHandler({})).open(sys.argv[1] + "/fetch.py").read())' "$from" "$scratch" "$built_for"
     say "Installing in $app …"
-    [ -x "$app/bin/python" ] || "$python" -m venv --without-pip "$app"
+    # An upgrade of the system can change the Python behind the environment's link.
+    if ! { fits "$app/bin/python" && [ -d "$app/lib/python$built_for" ]; }; then
+        # The old packages stay until their extras are restored, also if this run fails.
+        if [ -d "$app/lib" ] && [ ! -e "$app.replaced" ]; then mv "$app/lib" "$app.replaced"; fi
+        "$python" -m venv --clear --without-pip "$app"
+    fi
     pip=$(ls "$scratch"/pip-*.whl)
     install() { "$app/bin/python" "$pip/pip" --disable-pip-version-check --quiet install --no-cache-dir \
         --no-index --find-links "$scratch" "$@"; }
@@ -45,6 +57,10 @@ exec(web.build_opener(web.ProxyHandler({})).open(sys.argv[1] + "/fetch.py").read
         say "A library of this system is missing (see above). Its packages are on the installation medium of the system."
         exit 1
     }
+    if [ -d "$app.replaced" ]; then
+        PIP_NO_INDEX=1 PIP_FIND_LINKS=$scratch "$app/bin/python" -P -m meshinfer.cli.replaced_environment "$app.replaced" &&
+            rm -rf "$app.replaced"
+    fi
     # The other laptop's llama.cpp may be built for another GPU or processor. An earlier installation's build stays.
     for wheel in "$scratch"/llama_cpp_python-*.whl; do
         if [ -f "$wheel" ] && ! "$app/bin/python" -c 'import sys; from meshinfer.models.formats import extras

@@ -43,6 +43,7 @@ def _succeeds(*command: str | Path, quiet: bool = False) -> bool:
 class Installation:
     def __init__(self, directory: Path) -> None:
         self._environment = directory / "env"
+        self._replaced = directory / "env.replaced"
         self._python = self._environment / "Scripts" / "python.exe"
         self._command = directory / "bin" / "meshinfer.exe"
 
@@ -64,6 +65,7 @@ class Installation:
             if not _succeeds(self._python, "-P", "-c", "import meshinfer.transport.libp2p"):
                 sys.exit("A library does not load (see above).")
             self._copy_command()
+            self._restore_extras()
             if is_shared:
                 self._install_shared_llama(scratch)
             else:
@@ -89,8 +91,16 @@ class Installation:
         same = f"import pip, sys; sys.exit((sys.base_prefix, sys.version) != {(sys.base_prefix, sys.version)!a})"
         if not _succeeds(self._python, "-I", "-c", same, quiet=True):
             say(f"Making a virtual environment with Python {sys.version.split()[0]}")
+            # The old packages stay until their extras are restored, also if this run fails.
+            if (self._environment / "Lib").is_dir() and not self._replaced.exists():
+                (self._environment / "Lib").rename(self._replaced)
             if not _succeeds(sys.executable, "-I", "-m", "venv", "--clear", self._environment):
                 sys.exit(f"{self._environment} cannot be made (see above).")
+
+    def _restore_extras(self) -> None:
+        restore = (self._python, "-P", "-m", "meshinfer.cli.replaced_environment", self._replaced)
+        if self._replaced.exists() and _succeeds(*restore):
+            shutil.rmtree(self._replaced, ignore_errors=True)
 
     def _pip(self, *arguments: str | Path) -> None:
         if not _succeeds(self._python, "-P", "-m", "pip", "--disable-pip-version-check", "--quiet", *arguments):

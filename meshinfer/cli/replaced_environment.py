@@ -1,0 +1,75 @@
+"""Restores the extras of an environment that an installer has replaced: `python -m meshinfer.cli.replaced_environment LIB`.
+
+LIB is the old environment's `lib` directory, whose Python may be gone. llama.cpp and mlx-vlm fit every Python, so they are
+copied from there. That needs no internet, and keeps a build that the user chose or compiled.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from contextlib import suppress
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+
+from packaging.utils import canonicalize_name
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.cli.extras import install_extra
+from meshinfer.cli.share.wheels import pack
+from meshinfer.cli.terminal import err, printable
+from meshinfer.models.formats.extras import (
+    HEIC,
+    HEIC_PACKAGE,
+    LLAMA,
+    LLAMA_PACKAGE,
+    VLM,
+    VLM_PACKAGE,
+    extra_title,
+    install_command,
+    installed_extras,
+)
+from meshinfer.system.files import temporary_directory
+from meshinfer.system.installer import install_packages
+
+_PACKAGES = {LLAMA: (LLAMA_PACKAGE, "diskcache"), VLM: (VLM_PACKAGE,), HEIC: (HEIC_PACKAGE,)}
+"""Each extra's own package, then those that meshinfer does not require itself."""
+
+
+def restore_extras(lib: Path) -> None:
+    """Install the extras that `lib` has, and print the command for each one that fails."""
+    places = (lib / "site-packages", *lib.glob("*/site-packages"))
+    old: dict[str, metadata.Distribution] = {
+        canonicalize_name(about.name.partition("-")[0]): metadata.Distribution.at(about)
+        for place in places
+        for about in place.glob("*.dist-info")
+    }
+    for extra, packages in _PACKAGES.items():
+        if packages[0] not in old or extra in installed_extras():
+            continue
+        _say(f"Restoring {extra_title(extra)} from the previous environment")
+        try:
+            _restore(extra, [old[name] for name in packages if name in old])
+        except (MeshinferError, OSError) as error:
+            why = error.what if isinstance(error, MeshinferError) else error
+            _say(f"Going on without {extra_title(extra)}: {why}. `{install_command(extra)}` adds it later.")
+    if "pi-heif" in old and not (find_spec("pi_heif") or HEIC in installed_extras()):
+        _say(f"On this Python, HEIC photos need `{install_command(HEIC)}`.")
+
+
+def _restore(extra: str, packages: list[metadata.Distribution]) -> None:
+    # pip refuses a wheel for another Python or processor.
+    with suppress(MeshinferError), temporary_directory() as scratch:
+        install_packages("--quiet", "--no-deps", *(str(pack(package, scratch)) for package in packages))
+    importlib.invalidate_caches()
+    if extra not in installed_extras():  # also if this release pins another version
+        install_extra(extra)
+
+
+def _say(text: str) -> None:
+    err.print(printable(text), markup=False, soft_wrap=True)
+
+
+if __name__ == "__main__":
+    restore_extras(Path(sys.argv[1]))
