@@ -63,6 +63,7 @@ from meshinfer.serving.model_files.files import ModelFiles, keep_spare_copies
 from meshinfer.serving.model_files.hub_models import HubModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
 from meshinfer.serving.model_files.spreading import Spreading
+from meshinfer.serving.peer_tokenizers import MeshTextLibrary
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import OriginChannel, ThisNode
@@ -73,7 +74,6 @@ from meshinfer.system.power import battery, leaving_percent, stay_awake, until_l
 from meshinfer.system.priority import prefer_low_latency
 from meshinfer.system.processes import MessageSocket, parent_socket
 from meshinfer.system.signals import on_terminate
-from meshinfer.text.library import TextLibrary
 from meshinfer.text.text_process import TextProcesses
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
 from meshinfer.topology.graph import Topology, quantise
@@ -232,6 +232,8 @@ async def run_agent(
         if save_setting and serving.cache:
             serving.cache.save_switch = partial(save_setting, "disk_cache")
         this_node, runners = serving.this_node, serving.seats.runners
+        texts = TextProcesses()
+        library = MeshTextLibrary(texts.load, this_node, files, serving.planner.node_waits.absences)
         memory = UsableMemory(
             settings,
             this_node.own_card,
@@ -309,8 +311,6 @@ async def run_agent(
                 await devices.wait_until_listed()
                 async with trio.open_nursery() as http:
                     close = trio.Event()
-                    texts = TextProcesses()
-                    library = TextLibrary(texts.load)
                     app = make_app(backend, settings, library)
                     serve_http = partial(serve, app, listener, stop=close)
                     api = await http.start(serve_http, name="http")

@@ -1,11 +1,13 @@
 """The interface to a model's text processing: prompts become tokens, and tokens become text.
 
-`TextModel` does both in the process that loaded it. `TextProcess` tokenizes prompts in a child process.
+`TextModel` does both in the process that loaded it. `TextProcess` tokenizes prompts in a child process, and
+`PeerText` on another node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from functools import cached_property
 from typing import Any
 
@@ -204,6 +206,10 @@ class TextSide:
     def for_answers(self) -> dict[str, Any]:
         """The attributes that completions need, for a `TextSide` in another process."""
         return {name: getattr(self, name) for name in _FOR_ANSWERS}
+
+    def plain_facts(self) -> dict[str, Any]:
+        """`for_answers` as values that can be sent."""
+        return self.for_answers() | {"_token_bytes": self._token_bytes.table(), "call_format": asdict(self.call_format)}
 
 
 _FOR_ANSWERS = (

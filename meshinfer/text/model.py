@@ -310,7 +310,7 @@ class TextModel(TextSide):
         return self._inputs.encode_pairs(*arguments, **options)
 
     def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
-        return self._cached_breaker_bits(breakers)
+        return self._cached_breaker_bits(tuple(breakers))  # other processes send a list
 
     def _breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
         bits = bytearray(min(self.vocab_size // 8 + 1, MAX_BREAKER_BYTES))

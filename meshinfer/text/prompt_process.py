@@ -17,7 +17,6 @@ import sys
 import threading
 import time
 import traceback
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -61,8 +60,6 @@ class _PromptServer:
             connection.close()  # after any other error, the agent must not wait for a reply
 
     def _reply(self, name: str, arguments: list[Any], options: dict[str, Any]) -> bytes:
-        if name == "breaker_bits":  # its argument is the key of a cache
-            arguments = [tuple(each) for each in arguments]
         try:
             others = {
                 "load": self._load,
@@ -80,8 +77,7 @@ class _PromptServer:
 
     def _load(self, directory: Path) -> dict[str, Any]:
         self._model = TextModel.load(directory)
-        facts = self._model.for_answers()
-        return facts | {"_token_bytes": facts["_token_bytes"].table(), "call_format": asdict(facts["call_format"])}
+        return self._model.plain_facts()
 
 
 def main() -> None:

@@ -83,34 +83,29 @@ class PromptProcess:
             raise
         finally:
             self._free.put(connection)
-        if outcome == "result":
-            return value
-        if outcome == "too long":
-            raise PromptTooLong(*value)
-        raise reported_error(value) or RuntimeError(value)
+        return result_of(outcome, value)
 
 
-class TextProcess(TextSide):
-    """The text side of the model in a directory."""
+def result_of(outcome: str, value: Any) -> Any:
+    """The result in a reply of `prompt_process`. Raises the error that it reports."""
+    if outcome == "result":
+        return value
+    if outcome == "too long":
+        raise PromptTooLong(*value)
+    raise reported_error(value) or RuntimeError(value)
 
-    def __init__(self, directory: Path, process: PromptProcess | None = None) -> None:
-        """Load the model. This blocks: call it in a thread. `process`: one that has no model yet.
 
-        Raises:
-            CorruptModel: a file is missing, unreadable or malformed.
-        """
-        self._directory = directory
-        self._process = process or PromptProcess()
-        self._starting = threading.Lock()
-        facts = self._ask("load", directory)
+class DelegatedText(TextSide):
+    """A text side that detokenizes here, and has its prompts tokenized elsewhere."""
+
+    def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        raise NotImplementedError
+
+    def _adopt(self, facts: dict[str, Any]) -> None:
+        """Take over the `plain_facts` of the other side."""
         facts["_token_bytes"] = TokenBytes.from_table(facts["_token_bytes"])
         facts["call_format"] = msgspec.convert(facts["call_format"], CallFormat)
         vars(self).update(facts)
-        if self.has_unknown_call_format:
-            log.warning(
-                "the model in %s has an unknown tool-call format; it is prompted for the common one, which may be less reliable",
-                directory,
-            )
 
     def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
         return self._ask("render_chat", *arguments, **options)
@@ -136,6 +131,26 @@ class TextProcess(TextSide):
 
     def encode_answer(self, text: str) -> tuple[int, ...]:
         return self._ask("encode_answer", text)
+
+
+class TextProcess(DelegatedText):
+    """The text side of the model in a directory."""
+
+    def __init__(self, directory: Path, process: PromptProcess | None = None) -> None:
+        """Load the model. This blocks: call it in a thread. `process`: one that has no model yet.
+
+        Raises:
+            CorruptModel: a file is missing, unreadable or malformed.
+        """
+        self._directory = directory
+        self._process = process or PromptProcess()
+        self._starting = threading.Lock()
+        self._adopt(self._ask("load", directory))
+        if self.has_unknown_call_format:
+            log.warning(
+                "the model in %s has an unknown tool-call format; it is prompted for the common one, which may be less reliable",
+                directory,
+            )
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """As `PromptProcess.ask`. If the process has ended, ask another one.

@@ -2,14 +2,14 @@
 
 `codec` encodes a value in one call, which holds the GIL: 80 ms for a prompt of 30 MB. Here a value is encoded and decoded in
 steps, between which other threads run. It may also hold what clients send in JSON and msgpack lacks: lone surrogates and
-integers of more than 64 bits. Paths keep their type. Nothing is validated, so this is not for messages from other nodes.
+integers of more than 64 bits. Paths keep their type. Nothing is validated: the caller checks what comes from another node.
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -70,17 +70,30 @@ def send_packed(end: MessageSocket, data: bytes | bytearray) -> None:
 
 def receive_value(end: MessageSocket, *, as_tuples: bool = False) -> Any:
     """The next value. Its sequences are lists, or tuples. Raises the errors of `MessageSocket.recv_bytes`."""
+    return _unpack(iter(end.recv_bytes, None), _from_extension, as_tuples=as_tuples)
+
+
+def unpack_in_steps(data: bytes) -> Any:
+    """Decode a value without paths. Raises ValueError or TypeError if it is malformed."""
+    steps = (data[at : at + STEP_BYTES] for at in range(0, len(data), STEP_BYTES))
+    return _unpack(steps, lambda _, digits: int(digits, 16), most_bytes=len(data))
+
+
+def _unpack(
+    steps: Iterable[bytes], extension: Callable[[int, bytes], object], *, as_tuples: bool = False, most_bytes: int = 0
+) -> Any:
     unpacker = msgpack.Unpacker(
         use_list=not as_tuples,
         strict_map_key=False,
         unicode_errors="surrogatepass",
-        ext_hook=_from_extension,
-        max_buffer_size=0,  # no limit
+        ext_hook=extension,
+        max_buffer_size=most_bytes,  # 0: no limit
     )
-    while True:
-        unpacker.feed(end.recv_bytes())
+    for step in steps:
+        unpacker.feed(step)
         with suppress(msgpack.OutOfData):
             return unpacker.unpack()
+    raise ValueError("the value is incomplete")
 
 
 def _packer() -> msgpack.Packer:

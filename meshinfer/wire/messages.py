@@ -317,6 +317,28 @@ class LinksWanted:
 
 # --- models -------------------------------------------------------------------------------------
 
+TOKENIZE = "tokenize/1"
+TOKENIZE_CHUNK_BYTES = 128 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class TokenizeChunk:
+    """Reply: the next bytes of a message of `text.peer_text`; none until the request is complete."""
+
+    data: Annotated[bytes, sized(0, TOKENIZE_CHUNK_BYTES)]
+    is_last: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TokenizeRequest:
+    """Request: the next bytes for a model's tokenizer. After the last ones, empty chunks fetch the rest of the reply."""
+
+    model_id: WireModelId
+    files_digest: Annotated[str, sized(1, 128)]
+    call_id: Annotated[bytes, sized(8, 8)]
+    chunk: TokenizeChunk
+
+
 MODEL_INFO = "model/1"
 MODEL_CHUNK = "model-chunk/1"
 

@@ -29,7 +29,7 @@ from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
-from meshinfer.models.manifest import has_code, has_gguf
+from meshinfer.models.manifest import files_digest, has_code, has_gguf
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head, pieces_in
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -111,6 +111,7 @@ class ModelFiles:
         self._node_id, self._call = transport.node_id, call
         self._fetching = Locks[ModelId]()
         self._fetching_texts = Locks[ModelId]()
+        self._text_versions: dict[Path, tuple[ModelId, str]] = {}
         transport.serve(MODEL_CHUNK, self._on_request)
 
     async def path(self, model_id: ModelId, progress: Callable[[int, int], None]) -> Path:
@@ -273,10 +274,17 @@ class ModelFiles:
                 raise UnknownModel(what, expected=error.expected, do="connect its disk") from error
             raise
         if held is not None and held.files == info.files:
-            return await trio.to_thread.run_sync(self._store.path, model_id)
-        async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
-            is_only_here = self._holders(info)() == [self._node_id]
-            return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
+            directory = await trio.to_thread.run_sync(self._store.path, model_id)
+        else:
+            async with self._fetching_texts.hold(model_id):  # not `_fetching`, which waits for a whole model
+                is_only_here = self._holders(info)() == [self._node_id]
+                directory = await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
+        self._text_versions[directory] = model_id, files_digest(info.files)
+        return directory
+
+    def text_version(self, directory: Path) -> tuple[ModelId, str]:
+        """The model of a result of `text_directory`, and the digest of its files."""
+        return self._text_versions[directory]
 
     async def _placed_version(self, placement: Placement) -> ModelInfo:
         info = await self._cards.get(placement.model_id)
