@@ -30,6 +30,7 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.model_choice import model_to_get
 from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.stale_agent import update_agent
 from meshinfer.cli.streaming import Answer, Dials
 from meshinfer.models.catalogue import open_alias
 from meshinfer.transport.home_lock import agent_runs, pid_of
@@ -241,6 +242,7 @@ class _LocalNode(Node):
     """The node of a home on this machine."""
 
     def __init__(self, home: Path) -> None:
+        update_agent(home)
         was_running = agent_runs(home)  # on macOS, `ensure_agent` may restart the user's agent
         url, is_new = ensure_agent(home)
         super().__init__(url, api_key_of(home))

@@ -8,6 +8,7 @@ import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -172,7 +173,8 @@ class _Counted:
                 self._metrics.request(self._patterns.get(scope.get("endpoint"), "none"), message["status"])
             await send(message)
 
-        await self._app(scope, receive, counting)
+        with self._metrics.posts.track_inprogress() if scope.get("method") == "POST" else nullcontext():
+            await self._app(scope, receive, counting)
 
 
 async def _handle_error(request: Request, error: Exception) -> Response:

@@ -18,12 +18,14 @@ from meshinfer.transport.home_lock import agent_runs, api_of
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 
-def agent_url(api: str | None, home: Path | None) -> str:
-    """The URL of the agent that the options select.
+def agent_url(api: str | None, home: Path | None, *, updates: bool = True) -> str:
+    """The URL of the agent that the options select. With `updates`, after `update_selected`.
 
     Raises:
         NoAgent: a home is named, and its agent does not run or is starting.
     """
+    if updates:
+        update_selected(api, home)
     if api:
         return api
     found = api_of(home_or_default(home))
@@ -35,6 +37,16 @@ def agent_url(api: str | None, home: Path | None) -> str:
             do="start one with `meshinfer up`, or name another with --home, --api ADDRESS or MESHINFER_API",
         )
     return found or DEFAULT_API_URL
+
+
+def update_selected(api: str | None, home: Path | None) -> None:
+    """If the options select the home's agent and it runs other code, restart it or warn (`stale_agent`)."""
+    place = home_or_default(home)
+    own = api_of(place)
+    if own and (not api or api.replace("//localhost:", "//127.0.0.1:").rstrip("/") == own):
+        from meshinfer.cli.stale_agent import update_agent
+
+        update_agent(place)
 
 
 def mesh_model(url: str, api_key: str, name: str) -> str:

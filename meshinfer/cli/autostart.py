@@ -10,7 +10,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.agent_lookup import mesh_model_ids, models_away
+from meshinfer.cli.agent_lookup import mesh_model_ids, models_away, update_selected
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.forms import advise_if_slow, with_form
 from meshinfer.cli.load import Loader
@@ -18,6 +18,7 @@ from meshinfer.cli.model_choice import id_or_name, model_to_get
 from meshinfer.cli.models import get_model, pull_by_agent, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.stale_agent import warn_of_other_version
 from meshinfer.cli.streaming import Dials
 from meshinfer.cli.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
@@ -30,12 +31,14 @@ from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 
 def provide_agent(api: str | None, home: Path | None, api_key: str) -> str:
     """The URL of the agent that the options select, as in `agent_lookup`. If none runs, the home's is started."""
+    update_selected(api, home)
     if api:
         return api
     place = home_or_default(home).absolute()
     if home is None and not agent_runs(place):
         with suppress(MeshinferError):
             get(DEFAULT_API_URL, api_key, "/node_id")
+            warn_of_other_version(DEFAULT_API_URL, api_key)
             return DEFAULT_API_URL
     expects_others = _expects_others(place)
     url, is_new = ensure_agent(place, api_key)

@@ -10,27 +10,32 @@ Its files in the home:
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import filelock
 import psutil
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError
-from meshinfer.cli.agent_client import get
+from meshinfer.cli.agent_client import get, open_stream
 from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import is_answering
+from meshinfer.cli.service import await_service
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.system.files import move
 from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
 from meshinfer.system.privacy import touch_private
 from meshinfer.system.processes import Child, module_command, start_child
+from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.system.sockets import listen
-from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
+from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
 
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
 
@@ -43,6 +48,8 @@ delays the first response of a laptop that is alone."""
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
+_PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
+_WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
 _PATH_VARIABLES = (
     "MESHINFER_MODELS",
     "MESHINFER_CACHE",
@@ -69,7 +76,7 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
             )
             return restart_agent(home), True
         return url, False
-    with _starting(home):
+    with start_lock(home):
         if url := _await_agent(home):
             return url, False
         return _start(home, {**os.environ, **({"MESHINFER_API_KEY": api_key} if api_key else {})}), True
@@ -111,14 +118,45 @@ def environment_of(home: Path) -> Mapping[str, str]:
     return os.environ
 
 
-def restart_agent(home: Path) -> str:
-    """Stop the background agent gracefully and restart it, with the same environment. Returns its URL."""
+def restart_environment(home: Path) -> dict[str, str]:
+    """The variables of the home's agent, but with this process's search path, so that a restart runs this code."""
+    kept = {name: value for name, value in environment_of(home).items() if name not in _PYTHON_VARIABLES}
+    return kept | {name: os.environ[name] for name in _PYTHON_VARIABLES if name in os.environ}
+
+
+def _arguments_of(home: Path) -> list[str]:
+    """The command line of the home's agent, without the program: launchers on macOS and Windows replace that."""
+    pid = pid_of(home)
+    with suppress(psutil.Error):
+        return psutil.Process(pid).cmdline()[1:] if pid else []
+    return []
+
+
+def service_of(home: Path) -> ServiceManager | None:
+    """The service manager, if it runs the home's agent."""
+    if not runs_in_background(home) and (arguments := _arguments_of(home)):
+        with suppress(MeshinferError):  # this user has none
+            manager = service_manager()
+            if manager.command()[1:] == arguments and manager.runs():
+                return manager
+    return None
+
+
+def restart_agent(home: Path, *, keeps_port: bool = False) -> str:
+    """Stop the background agent or the service gracefully and restart it, with the same environment. Returns its URL.
+
+    With `keeps_port`, a background agent that took any free port for its API takes the same one.
+    """
     settings_of(home)  # an invalid file must not stop the running agent
-    with _starting(home):
-        environment = dict(environment_of(home))
+    with start_lock(home):
+        if service := service_of(home):
+            with err.status("restarting the service …"):
+                service.restart()
+                return await_service(service, home)
+        environment, port = restart_environment(home), urlsplit(api_of(home) or "").port
         if agent_runs(home):
             end_agent(home)
-        return _start(home, environment)
+        return _start(home, environment, port if keeps_port else None)
 
 
 def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> list[str]:
@@ -131,20 +169,34 @@ def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> 
 
 
 def is_busy(home: Path) -> bool:
-    """Whether a restart of the home's agent could end a response or a download of the agent."""
+    """Whether a restart of the home's agent could end a response, a load or a download; True if it does not say.
+
+    Work anywhere in the mesh counts, because this node may relay it or send its files. It only uses routes of 0.1.0.
+    """
+    from meshinfer.models.progress import running_pulls
+
     url, api_key = api_of(home), api_key_of(home)
     if url is None:
         return False
+    ask = partial(get, url, api_key)
     try:
-        pulls, instances = get(url, api_key, "/pulls")["pulls"], get(url, api_key, "/instance")["instances"]
+        if (
+            ((models := models_of(home)) and running_pulls(models))
+            or any(node.get("transfers") or node.get("leaving") for node in ask("/topology")["nodes"].values())
+            or any(is_answering(one) or one["state"] in {"placing", "loading"} for one in ask("/instance")["instances"])
+            or any(pull["failure"] is None for pull in ask("/pulls")["pulls"])
+        ):
+            return True
+        with open_stream(url, api_key, "GET", "/metrics") as lines:  # unlike cards, these do not lag
+            return any(float(line.split()[1]) for line in lines if line.startswith(_WORK_GAUGES))
     except MeshinferError:
         return True
-    return any(pull["failure"] is None for pull in pulls) or any(map(is_answering, instances))
 
 
 def api_key_of(home: Path) -> str:
-    """The API key that the home's background agent requires, or ""."""
-    return environment_of(home).get("MESHINFER_API_KEY") or stored_api_key(home)
+    """The API key that the home's agent requires, or ""."""
+    given = re.findall(r"\0(?:--api-key[=\0]|--set[=\0]api[-_]key=)([^\0]*)", "\0".join(_arguments_of(home)))
+    return given[-1] if given else environment_of(home).get("MESHINFER_API_KEY") or stored_api_key(home)
 
 
 def make_way(home: Path) -> None:
@@ -155,9 +207,10 @@ def make_way(home: Path) -> None:
 
 
 @contextmanager
-def _starting(home: Path) -> Generator[None]:
+def start_lock(home: Path) -> Generator[None]:
+    """Keep other commands from starting or restarting the home's agent. Re-entrant."""
     make_home(home)
-    lock = filelock.FileLock(home / "start.lock")
+    lock = filelock.FileLock(home / "start.lock", is_singleton=True)
     try:
         try:
             lock.acquire(timeout=0)
@@ -187,10 +240,13 @@ def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     return url
 
 
-def _start(home: Path, environment: Mapping[str, str]) -> str:
+def _start(home: Path, environment: Mapping[str, str], earlier_port: int | None = None) -> str:
     command = module_command("meshinfer.cli", "up", "--home", str(home))
     settings = settings_of(home)
-    if "api_port" not in chosen_values(home) and not _is_free(settings.api_host, settings.api_port):
+    is_chosen = "api_port" in chosen_values(home)
+    if earlier_port and not (is_chosen and settings.api_port) and _is_free(settings.api_host, earlier_port):
+        command += ["--api-port", str(earlier_port)]
+    elif not is_chosen and not _is_free(settings.api_host, settings.api_port):
         command += ["--api-port", "0"]
     paths = {
         name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))

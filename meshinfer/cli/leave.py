@@ -33,14 +33,14 @@ def leave(home: HomeOption = None) -> None:
 
 
 def restart(home: HomeOption = None) -> None:
-    """Restart the agent that runs in the background, so that changed settings apply. Starts one if none runs."""
-    from meshinfer.cli.background import restart_agent, runs_in_background
+    """Restart the background agent or the service, so that changed settings apply. Starts one if none runs."""
+    from meshinfer.cli.background import restart_agent, runs_in_background, service_of
 
     place = home_or_default(home).absolute()
-    if agent_runs(place) and not runs_in_background(place):
+    if agent_runs(place) and not runs_in_background(place) and not service_of(place):
         raise Refused(
-            "this agent belongs to a terminal or to the service, with its own options",
-            do="press Ctrl-C in that terminal and run `meshinfer up` again, or repeat `meshinfer service install`",
+            "this agent belongs to a terminal, with its own options",
+            do="press Ctrl-C in that terminal and run `meshinfer up` again",
         )
     err.print(f"The agent runs in the background, at {restart_agent(place)}.", soft_wrap=True)
 

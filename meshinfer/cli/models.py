@@ -25,7 +25,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
-from meshinfer.cli.agent_lookup import agent_url, model_capabilities
+from meshinfer.cli.agent_lookup import agent_url, model_capabilities, update_selected
 from meshinfer.cli.cache import clear_in_home
 from meshinfer.cli.extras import offer_for_images, offering_extra
 from meshinfer.cli.options import (
@@ -220,6 +220,7 @@ def pull_model(
     from meshinfer.cli.forms import with_form
     from meshinfer.models.catalogue import alias_of, open_alias
 
+    update_selected(None, home)
     place, meant = home_or_default(home), model_to_pull(what, home, api_key)
 
     def pull_one(what: str) -> None:

@@ -16,7 +16,7 @@ from meshinfer.cli.options import App, HomeOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.processes import module_command
-from meshinfer.system.services import service_manager
+from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.transport.home_lock import agent_runs, api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -38,7 +38,7 @@ def install(
 
     Running it again changes the options. The settings of `meshinfer config` apply too. The service also gets the variables MESHINFER_… and HF_… of this terminal.
     """
-    from meshinfer.cli.background import START_SECONDS, api_key_of, lan_refusal, make_way
+    from meshinfer.cli.background import api_key_of, lan_refusal, make_way
 
     given = list(arguments or ())
     options = _check(given)
@@ -52,15 +52,7 @@ def install(
     with Steps() as steps:
         steps.tell("starting the agent …")
         manager.install(command, carried(os.environ))
-        deadline = time.monotonic() + START_SECONDS
-        while (url := api_of(place)) is None:
-            time.sleep(_POLL_SECONDS)
-            if not manager.runs():
-                raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
-            if time.monotonic() > deadline:
-                raise DeadlineExceeded(
-                    f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
-                )
+        url = await_service(manager, place)
     # macOS exempts programs in Terminal from Local Network privacy, but not launchd agents.
     if refusal := lan_refusal(url, options["api_key"] or api_key_of(place)):
         err.print(Text(f"The agent starts at each login, but {refusal}.", style="yellow"), soft_wrap=True)
@@ -69,6 +61,22 @@ def install(
     out.print(url, soft_wrap=True)
     if manager.hint:
         err.print(manager.hint, soft_wrap=True)
+
+
+def await_service(manager: ServiceManager, home: Path) -> str:
+    """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
+    from meshinfer.cli.background import START_SECONDS
+
+    deadline = time.monotonic() + START_SECONDS
+    while (url := api_of(home)) is None:
+        time.sleep(_POLL_SECONDS)
+        if not manager.runs():
+            raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(
+                f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
+            )
+    return url
 
 
 def _check(arguments: list[str]) -> dict[str, Any]:

@@ -44,7 +44,7 @@ def unload(
     """Free a model's memory on all nodes. Its running responses end, its files stay."""
     from meshinfer.cli.model_choice import model_among, whole_name
 
-    url = agent_url(api, home)
+    url = agent_url(api, home, updates=False)  # a restart would unload the other models too
     instances = get(url, api_key, "/instance")["instances"]
     loaded = [each["model_id"] for each in instances]
     # The whole name of a model that is not loaded must not select a loaded one of which it is a part.
@@ -112,7 +112,7 @@ def stop(
     try:
         unload(model, None, home, api, api_key, as_json, verbose)
     except UnknownInstance:
-        url = agent_url(api, home)
+        url = agent_url(api, home, updates=False)
         if (stored := mesh_model(url, api_key, model)) not in mesh_model_ids(url, api_key):
             raise
         err.print(f"{stored} is not loaded.")  # as in Ollama, this is not an error

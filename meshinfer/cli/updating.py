@@ -1,6 +1,10 @@
-"""The steps of the Windows installer that need an installed meshinfer: `python -m meshinfer.cli.updating STEP`.
+"""The steps of the installers that need an installed meshinfer: `python -m meshinfer.cli.updating STEP`.
 
 A later release's installer runs this release's `stop`, so its output and exit codes must stay.
+
+    apply      restarts an idle agent that runs other code, or prints the remedy
+
+Only on Windows:
 
     stop       ends this installation's agent in order. Prints `service` if that is to be resumed.
     resume     starts the service again
@@ -17,6 +21,7 @@ import psutil
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.leave import end_agent
+from meshinfer.cli.stale_agent import update_agent
 from meshinfer.cli.terminal import err, out, use_any_encoding
 from meshinfer.config import default_home
 from meshinfer.system.local_network import firewall_command
@@ -61,14 +66,16 @@ def _stop(service: TaskScheduler) -> None:
 def main(arguments: list[str]) -> None:
     """Run the step that the argument names."""
     use_any_encoding()
-    service = service_manager()
-    assert isinstance(service, TaskScheduler)
     try:
         match arguments:
+            case ["apply"]:
+                update_agent(default_home(), takes_over=True)
             case ["stop"]:
+                service = service_manager()
+                assert isinstance(service, TaskScheduler)
                 _stop(service)
             case ["resume"]:
-                service.restart()
+                service_manager().restart()
                 err.print("The service runs again.")
             case ["firewall"]:
                 err.print("Other laptops reach this one after this line, in a PowerShell that runs as administrator:")

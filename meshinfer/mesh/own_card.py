@@ -7,13 +7,12 @@ this run supersede those of earlier ones. Within an incarnation, versions count 
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import meshinfer
+from meshinfer.base.build import build_version as build_version  # noqa: PLC0414 - a public name of this module
 from meshinfer.base.errors import NoRoom
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.system.files import write_atomically
@@ -118,15 +117,3 @@ class OwnCard:
         except OSError as error:
             log.warning("cannot write %s (%s); the next start may have to be outbid", self._path, error)
         return incarnation
-
-
-def build_version(package: Path = Path(meshinfer.__file__).parent) -> str:
-    """Such as `0.1.0+3f9c2a1`: the release, and a digest of all source files. Reads 2 MB.
-
-    It shows users whether all nodes run the same build: releases change less often than the code.
-    """
-    digest = hashlib.sha256()
-    for path in sorted(package.rglob("*.py")):
-        digest.update(path.relative_to(package).as_posix().encode() + b"\0")
-        digest.update(path.read_bytes() + b"\0")
-    return f"{meshinfer.__version__}+{digest.hexdigest()[:7]}"

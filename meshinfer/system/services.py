@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import plistlib
+import shlex
 import shutil
 import sys
 import time
@@ -12,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from xml.parsers.expat import ExpatError
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
 from meshinfer.system.host import is_macos, user_id
@@ -58,6 +60,20 @@ class ServiceManager(ABC):
         self.file.write_bytes(content)
         self._start()
 
+    def restart(self) -> None:
+        """Start the installed service, or start it again."""
+        self._start()
+
+    def command(self) -> list[str]:
+        """The command that the service runs; empty if it is not installed, or its file is unreadable."""
+        try:
+            return self._command_in(self.file.read_bytes())
+        except (OSError, ValueError, KeyError, ExpatError):
+            return []
+
+    def _command_in(self, content: bytes) -> list[str]:
+        raise NotImplementedError
+
     @abstractmethod
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes: ...
 
@@ -92,10 +108,17 @@ class _Systemd(ServiceManager):
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes:
         return systemd_unit(command, environment).encode()
 
+    def _command_in(self, content: bytes) -> list[str]:
+        line = content.decode().partition("\nExecStart=")[2].partition("\n")[0]
+        return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+
+    def restart(self) -> None:
+        _run("systemctl", "--user", "restart", LABEL)
+
     def _start(self) -> None:
         _run("systemctl", "--user", "daemon-reload")
         _run("systemctl", "--user", "enable", LABEL)
-        _run("systemctl", "--user", "restart", LABEL)
+        self.restart()
 
     def remove(self) -> None:
         _run("systemctl", "--user", "disable", "--now", LABEL)
@@ -121,6 +144,9 @@ class _Launchd(ServiceManager):
 
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes:
         return launchd_agent(command, environment, self._log)
+
+    def _command_in(self, content: bytes) -> list[str]:
+        return plistlib.loads(content)["ProgramArguments"]
 
     def _start(self) -> None:
         self._end()
@@ -177,6 +203,9 @@ class TaskScheduler(ServiceManager):
         limits = {"most_starts": _MOST_STARTS, "starts_seconds": _STARTS_SECONDS}
         times = {"restart_seconds": _RESTART_SECONDS, "stop_seconds": STOP_SECONDS}
         return json.dumps({"command": list(command), "environment": environment, **limits, **times}, indent=2).encode()
+
+    def _command_in(self, content: bytes) -> list[str]:
+        return json.loads(content)["command"]
 
     def _start(self) -> None:
         self.restart()

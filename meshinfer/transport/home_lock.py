@@ -1,23 +1,27 @@
 """One agent per home directory: two agents with the same identity would make each other unreachable.
 
-Four files in the home:
+Five files in the home:
 
     agent.lock   locked by the operating system while the agent lives, however it ends
     agent.pid    the agent's process id, for messages
     agent.api    the URL of its API, for commands about this home
     agent.models the directory of its models, which `up --models-dir` may have chosen
+    agent.build  the code that it runs, so that commands notice an update
 
 Only the lock proves that an agent runs: a killed agent leaves the other files behind.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
+from dataclasses import asdict, fields
 from pathlib import Path
 
+from meshinfer.base.build import InstalledBuild
 from meshinfer.base.errors import BadInput
 from meshinfer.system.privacy import make_private_directory
 
@@ -29,6 +33,7 @@ LAST_PORT = "agent.port"
 """File in the home with the port of the last start."""
 
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
+_BUILD = "agent.build"
 
 
 @contextmanager
@@ -57,10 +62,11 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
             _forget(home / note)  # may be left over from a killed agent
         if models is not None:
             _note(home / _MODELS, str(models.absolute()))
+        _note(home / _BUILD, json.dumps({"pid": os.getpid(), **asdict(InstalledBuild.current())}))
         _note(home / _PID, str(os.getpid()))
         yield
     finally:
-        for note in (_PID, _API, _MODELS):
+        for note in (_PID, _API, _MODELS, _BUILD):
             _forget(home / note)
         lock.release()
 
@@ -125,6 +131,17 @@ def models_of(home: Path) -> Path | None:
     except OSError:
         return None
     return Path(noted) if noted and agent_runs(home) else None
+
+
+def build_of(home: Path) -> InstalledBuild | None:
+    """The code that the agent in `home` runs; None if no agent runs."""
+    if (pid := pid_of(home)) is None:
+        return None
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        noted = json.loads(_noted(home / _BUILD))
+        if noted["pid"] == pid:  # an earlier release does not remove the file of a killed agent
+            return InstalledBuild(*(str(noted[each.name]) for each in fields(InstalledBuild)))
+    return InstalledBuild()
 
 
 def last_port(home: Path) -> int:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import plistlib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.service import carried
+from meshinfer.system import services
 from meshinfer.system.services import launchd_agent, systemd_unit
 
 
@@ -18,6 +20,19 @@ def test_words_and_variables_reach_the_agent_unchanged():
     assert r'ExecStart="python" "up" "--name" "50%% of $$HOME, \"a\\b\""' in unit
     assert 'Environment="HF_HOME=/a b%%c$d"' in unit
     assert "KillMode=mixed" in unit
+
+
+@pytest.mark.posix("launchd needs a user id")
+@pytest.mark.parametrize("is_macos", [False, True])
+def test_a_services_command_is_read_back(is_macos: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(services, "is_macos", lambda: is_macos)
+    monkeypatch.setattr(services, "run_tool", Mock(return_value=Mock(returncode=0)))
+    monkeypatch.setattr("shutil.which", str)
+    manager, command = services.service_manager(), ["python", "up", "--name", r'50%% of $HOME, "a\b"', ""]
+    manager.file = tmp_path / "service"
+    assert manager.command() == []
+    manager.file.write_bytes(launchd_agent(command, {}, tmp_path) if is_macos else systemd_unit(command, {}).encode())
+    assert manager.command() == command
 
 
 def test_a_line_break_cannot_add_a_setting():

@@ -22,8 +22,11 @@ until systemctl --user import-environment PYTHONPATH 2>/dev/null; do sleep 0.1; 
 trap 'systemctl --user exit' EXIT
 service() {{ "$PYTHON" -m meshinfer.cli service "$@"; }}
 service status || true
-service install --loopback --api-port 0 --no-discovery --name 'a "b" $HOME 50% c'
-"$PYTHON" -m meshinfer.cli status
+service install --loopback --api-port 0 --no-discovery --api-key s3cret --name 'a "b" $HOME 50% c'
+rm "$MESHINFER_HOME/agent.build"  # as with an earlier release
+"$PYTHON" -m meshinfer.cli.updating apply
+test -e "$MESHINFER_HOME/agent.build"
+"$PYTHON" -m meshinfer.cli status --api-key s3cret
 service status
 service remove
 service status || true

@@ -59,6 +59,9 @@ class Metrics:
         self._sessions = Gauge(
             "meshinfer_sessions", "Sessions that run with this node as their origin", registry=self._registry
         )
+        self.posts = Gauge(
+            "meshinfer_http_posts_in_progress", "POST requests whose response has not ended", registry=self._registry
+        )
         nodes = Gauge("meshinfer_topology_nodes", "Live nodes, as this node sees them", registry=self._registry)
         nodes.set_function(topology_nodes)
 

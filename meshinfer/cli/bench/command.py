@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_lookup import mesh_model, update_selected
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -123,6 +124,7 @@ def bench(
         told = [side["model_id"] for side in live if isinstance(side, dict)]
         told += [run.model_id for run in saved]
         model = _model_of([model and model_among(model, told), *told], names)
+        update_selected(api, home)
         with _progress() as tell, terminate_as_interrupt():
             measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell, engines)
     else:
@@ -178,7 +180,6 @@ def _measure(
     tell: Callable[[str], None],
     engines: dict[str, Any],
 ) -> list[Report]:
-    from meshinfer.cli.agent_lookup import mesh_model
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.measuring import Measurement
     from meshinfer.cli.bench.placing import Need, placement_named, workbench

@@ -107,7 +107,7 @@ def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list
     from meshinfer.transport.addresses import vpn_interfaces
 
     try:
-        url = agent_url(api, home)
+        url = agent_url(api, home, updates=False)  # another version is a finding
         state = first_event(url, api_key)
     except NoAgent as error:
         here = [] if api else [found for check in (machine.api_port, machine.local_network) if (found := check(place))]

@@ -84,7 +84,7 @@ def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:
         return Finding("agent", "the agent is leaving the mesh", "start it again with `meshinfer up`", "notice")
     text = f"{own['name']} runs, with {format_bytes(own['memory_bytes'])} for models on {own['accelerator']}"
     if own["version"] != installed:
-        do = "start it again: press Ctrl-C in its terminal, then `meshinfer up`"
+        do = "start it again: `meshinfer restart`, or Ctrl-C in its terminal and `meshinfer up`"
         return Finding("agent", f"{text}, as version {own['version']}; {installed} is installed", do, "notice")
     return Finding("agent", text)
 

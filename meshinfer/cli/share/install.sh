@@ -75,6 +75,7 @@ sys.exit(extras.LLAMA not in extras.installed_extras())'; then
         mkdir -p "${command%/*}" && ln -sf "$app/bin/meshinfer" "$command"
     fi
     "$command" version
+    "$app/bin/python" -P -m meshinfer.cli.updating apply || say "Start the agent with:   $command restart"
     case ":$PATH:" in *":${command%/*}:"*) command=meshinfer ;; esac
     say "$("$python" -c 'import json, sys; print(json.loads(sys.argv[1])["slow_because"] or "The engine is ready.")' "$engine")"
     say "Installed. Now type the join code that \`meshinfer invite\` shows on the other laptop:"

@@ -9,6 +9,7 @@ installation.py DIRECTORY SOURCE, where SOURCE is a clone, a wheel, or the folde
 from __future__ import annotations
 
 import ctypes
+import json
 import ntpath
 import os
 import shutil
@@ -26,6 +27,10 @@ STILL_IN_USE = 3
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _CPP_RUNTIME = ("msvcp140.dll", "vcomp140.dll")
 _HAS_LLAMA = "from meshinfer.models.formats.extras import *; raise SystemExit(LLAMA not in installed_extras())"
+# These two also run in the release that is replaced, so they use only names of 0.2.0.
+_AGENT = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
+_AGENT_STATE = f"{_AGENT}import json; print(json.dumps([b.is_busy(home), b.runs_in_background(home) and dict(b.environment_of(home))]))"
+_START_AGENT = f"{_AGENT}print('The agent runs in the background, at', b.ensure_agent(home)[0])"
 
 
 def say(text: str) -> None:
@@ -74,7 +79,10 @@ class Installation:
 
     @contextmanager
     def _agent_stopped(self) -> Generator[None]:
-        """Windows cannot replace the libraries that a process has loaded. The service continues, also after a failure."""
+        """Windows cannot replace the libraries that a process has loaded. The agent continues, also after a failure."""
+        is_busy, variables = self._agent_state()
+        if is_busy:
+            sys.exit("The agent may be serving a request or a pull. Run this again later, or after `meshinfer leave`.")
         stop = [self._python, "-P", "-m", "meshinfer.cli.updating", "stop"]
         stopped = None
         if _succeeds(self._python, "-P", "-c", "import meshinfer.cli.updating", quiet=True):
@@ -86,6 +94,18 @@ class Installation:
         finally:
             if stopped and b"service" in stopped.stdout:
                 _succeeds(*stop[:-1], "resume")
+            elif variables:
+                with suppress(OSError):  # the failed installation has left no Python
+                    subprocess.run([self._python, "-P", "-c", _START_AGENT], env=variables, check=False)
+
+    def _agent_state(self) -> tuple[bool, dict[str, str]]:
+        """Whether the agent is busy, and its variables if it runs in the background."""
+        try:
+            asked = subprocess.run([self._python, "-P", "-c", _AGENT_STATE], capture_output=True, check=False)
+            is_busy, variables = json.loads(asked.stdout)
+        except (OSError, ValueError):  # nothing is installed yet
+            return False, {}
+        return is_busy, variables or {}
 
     def _make_environment(self) -> None:
         same = f"import pip, sys; sys.exit((sys.base_prefix, sys.version) != {(sys.base_prefix, sys.version)!a})"
@@ -144,6 +164,7 @@ class Installation:
         if not _succeeds(self._command, "version"):
             sys.exit(f"{self._command} does not run. A virus scanner or a policy may block it.")
         _succeeds(self._python, "-P", "-m", "meshinfer.cli.updating", "firewall")
+        _succeeds(self._python, "-P", "-m", "meshinfer.cli.updating", "apply")
         is_new = add_to_user_path(str(self._command.parent))
         first = shutil.which("meshinfer")
         if first and not Path(first).samefile(self._command):

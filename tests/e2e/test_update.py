@@ -1,0 +1,117 @@
+"""Commands and installers after the files of a running agent have changed."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from meshinfer.base.build import build_version
+from meshinfer.cli.background import environment_of, is_busy
+from meshinfer.cli.leave import end_agent
+from meshinfer.testing.agent_process import agent
+from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
+from meshinfer_testing.small_model import link_store
+from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
+from tests.releases.test_mixed_mesh import BUNDLED, ROOT, archive_of_release
+
+KEY = {"Authorization": "Bearer s3cret"}
+
+
+@pytest.fixture
+def home(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    (home := tmp_path / "my home").mkdir()
+    link_store(home, model_store)
+    (home / "settings.toml").write_text(
+        'api_port = 0\ndiscovery = false\nloopback = true\nmemory = "1GiB"\ncontext = 512\nspare_runner = false\n'
+        'listen_host = "127.0.0.1"\n'
+    )
+    monkeypatch.setenv("MESHINFER_HOME", str(home))
+    yield home
+    if agent_runs(home):
+        end_agent(home)
+
+
+def run(code: Path, module: str, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a module of the installation in `code`."""
+    path = {"PYTHONPATH": f"{code}{os.pathsep}{os.environ['PYTHONPATH']}", "PYTHONDONTWRITEBYTECODE": ""}
+    command = [sys.executable, "-P", "-m", module, *arguments]
+    done = subprocess.run(
+        command, env=os.environ | path | variables, capture_output=True, encoding="utf-8", check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def notice(code: Path) -> str:
+    """What a command prints beside its JSON."""
+    done = run(code, "meshinfer.cli", "ps", "--json", "--api-key", "s3cret")
+    json.loads(done.stdout)
+    return done.stderr
+
+
+def versions(home: Path) -> list[str]:
+    return [node["version"] for node in HTTP.get(f"{api_of(home)}/topology", headers=KEY).json()["nodes"].values()]
+
+
+@contextmanager
+def answering(url: str | None) -> Generator[None]:
+    body = {"model": MODEL, "prompt": "Once", "max_tokens": 8000, "ignore_eos": True, "stream": True}
+    with HTTP.stream("POST", f"{url}/v1/completions", json=body, headers=KEY, timeout=PLACE_SECONDS) as response:
+        events = (line for line in response.iter_lines() if line.startswith("data:"))
+        assert "choices" in next(events)
+        yield
+
+
+@pytest.mark.ci
+def test_a_command_restarts_its_own_agent_once_that_is_idle(home: Path, tmp_path: Path) -> None:
+    package = shutil.copytree(ROOT / "meshinfer", tmp_path / "code" / "meshinfer")
+    run(package.parent, "meshinfer.cli", "restart", MESHINFER_API_KEY="s3cret", HF_HUB_OFFLINE="1")
+    pid, url = pid_of(home), api_of(home)
+    (package / "update.py").touch()
+
+    with answering(url):
+        assert "once it is idle" in notice(package.parent)
+    assert pid_of(home) == pid
+
+    wait_until(lambda: not is_busy(home), PLACE_SECONDS, "the response has ended")
+    assert "Restarting it" in notice(package.parent)
+    assert (api_of(home), versions(home)) == (url, [build_version(package)])
+    assert HTTP.get(f"{url}/topology").status_code == 401
+    assert environment_of(home)["HF_HUB_OFFLINE"] == "1"
+
+    pid = pid_of(home)
+    assert "belongs to the installation in" in notice(ROOT)
+    (package / "agent.py").write_text("import a_new_library")
+    assert "Complete the installation" in notice(package.parent)
+    assert pid_of(home) == pid
+
+
+@pytest.mark.slow
+def test_an_installer_replaces_the_last_release_after_another_laptops_response(home: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(io.BytesIO(archive_of_release())) as archive:
+        archive.extractall(tmp_path / "release")
+    for path in BUNDLED:
+        shutil.copytree(ROOT / path, tmp_path / "release" / path)
+    run(tmp_path / "release", "meshinfer.cli", "restart", MESHINFER_API_KEY="s3cret")
+    pid = pid_of(home)
+    joining = ("--mesh-key-file", str(home / "join-code"), "--peer", f"127.0.0.1:{last_port(home)}")
+    joining += ("--set", "listen_host=127.0.0.1")
+    with agent(tmp_path / "other", "--loopback", "--no-discovery", "--memory", "1MiB", *joining) as other:
+        wait_until(lambda: MODEL in str(get(other.url, "/v1/models")), PLACE_SECONDS, "the nodes meet")
+        with answering(other.url):
+            assert "once it is idle" in run(ROOT, "meshinfer.cli.updating", "apply").stderr
+        assert pid_of(home) == pid
+
+        wait_until(lambda: not is_busy(home), PLACE_SECONDS, "the response has ended")
+        run(ROOT, "meshinfer.cli.updating", "apply")
+        assert versions(home) == [build_version()] * 2
