@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import subprocess
 import tomllib
@@ -18,14 +19,23 @@ from scripts.check_wheels import PYTHONS, requirement_sets
 ROOT = Path(__file__).parents[2]
 
 
+def _applying(lines: list[str], system: str, python: str) -> dict[str, SpecifierSet]:
+    facts = {"sys_platform": system, "python_version": python, "python_full_version": f"{python}.0"}
+    found: dict[str, SpecifierSet] = {}
+    for each in map(Requirement, lines):
+        if not each.marker or each.marker.evaluate(facts):
+            name = canonicalize_name(each.name)
+            found[name] = each.specifier & found.get(name, "")
+    return found
+
+
 def test_the_lock_file_satisfies_every_requirement() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    locked = re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "requirements-dev.txt").read_text(), re.MULTILINE)
-    for line in [*project["dependencies"], *project["optional-dependencies"]["dev"]]:
-        wanted = Requirement(line)
-        versions = [version for name, version in locked if name == canonicalize_name(wanted.name)]
-        assert versions, f"{line}: run ./scripts/lock"
-        assert all(version in wanted.specifier for version in versions), f"{line}: run ./scripts/lock"
+    lines, lock = [*project["dependencies"], *project["optional-dependencies"]["dev"]], requirement_sets()["lock file"]
+    for system, python in itertools.product(("darwin", "linux", "win32"), PYTHONS):
+        locked = _applying(lock, system, python)
+        for name, wanted in _applying(lines, system, python).items():
+            assert any(pin.version in wanted for pin in locked.get(name, ())), f"{name}{wanted}: run ./scripts/lock"
 
 
 def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
@@ -36,9 +46,7 @@ def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
 
 
 def _on_a_mac(kind: str, python: str) -> dict[str, SpecifierSet]:
-    facts = {"sys_platform": "darwin", "python_version": python, "python_full_version": f"{python}.0"}
-    requirements = map(Requirement, requirement_sets()[kind])
-    return {each.name: each.specifier for each in requirements if not each.marker or each.marker.evaluate(facts)}
+    return _applying(requirement_sets()[kind], "darwin", python)
 
 
 @pytest.mark.parametrize(("python", "decoders"), [("3.14", ["pi-heif"]), ("3.15", [])])
