@@ -24,7 +24,9 @@ def _uv() -> str | None:
 
 
 def pip_command() -> list[str]:
-    """The command that runs pip with this Python, also in an environment of uv."""
+    """The command that runs pip with this Python. An environment without pip uses uv, or else gets pip."""
+    if not (find_spec("pip") or _uv()):  # the uv that made this environment is not on the PATH
+        run_tool([sys.executable, "-P", "-m", "ensurepip"], INSTALL_SECONDS, env=installer_environment())
     pip = [uv, "tool", "run", "--python", sys.executable, "pip"] if (uv := _uv()) else [sys.executable, "-m", "pip"]
     return [*pip, "--disable-pip-version-check"]
 

@@ -16,6 +16,7 @@ from meshinfer.cli import extras as command
 from meshinfer.cli.app import app
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats import extras
+from meshinfer.system import installer
 from meshinfer_testing.hub_server import hub_server
 from meshinfer_testing.text import write_tiny_text
 from tests.engine.mlx import vision_models
@@ -124,3 +125,17 @@ def test_the_models_need_none_of_the_libraries_that_the_command_leaves_out(tmp_p
         "[MlxEngine().describe(path, 'a/b') for path in pathlib.Path(sys.argv[1]).iterdir()]"
     )
     subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=True)
+
+
+def test_an_environment_without_pip_and_uv_gets_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    modules: list[str] = []
+
+    def run_tool(words: list[str], *_, **__) -> SimpleNamespace:
+        modules.append(words[words.index("-m") + 1])
+        return SimpleNamespace(returncode=0)
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(installer, "find_spec", lambda _: None)
+    monkeypatch.setattr(installer, "run_tool", run_tool)
+    command.install_extra("heic")
+    assert modules == ["ensurepip", "pip"]
