@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
 import psutil
@@ -24,7 +23,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.cli import background
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import err, printable, with_home
+from meshinfer.cli.terminal import err, warn_of_cause, with_home
 from meshinfer.system.processes import DEVNULL, has_ended, start_child
 from meshinfer.transport.home_lock import api_of, build_of, pid_of
 
@@ -56,11 +55,11 @@ def update_agent(home: Path, *, takes_over: bool = False) -> None:
         running, installed = builds
         difference = _difference(running.version, installed.version)
         if remedy := _obstacle(home, running, installed, takes_over):
-            _warn(with_home(f"{difference} {remedy}", home))
+            warn_of_cause(with_home(f"{difference} {remedy}", home))
             return
         had_others = _has_others(home)
         if not _stays_idle(home, _QUIET_SECONDS if had_others else 0.0):
-            _warn(with_home(f"{difference} {_BUSY}", home))
+            warn_of_cause(with_home(f"{difference} {_BUSY}", home))
             return
         err.print(f"{difference} Restarting it.", style="dim", soft_wrap=True)
         url = background.restart_agent(home, keeps_port=True)
@@ -73,7 +72,7 @@ def warn_of_other_version(url: str, api_key: str) -> None:
     with suppress(MeshinferError, KeyError):
         running = get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["version"]
         if running != (installed := build_version()):
-            _warn(f"{_difference(running, installed)} Restart it, or name its home with --home.")
+            warn_of_cause(f"{_difference(running, installed)} Restart it, or name its home with --home.")
 
 
 def _stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
@@ -150,8 +149,3 @@ def _stays_idle(home: Path, seconds: float) -> bool:
                 return True
             time.sleep(_POLL_SECONDS)
     return False
-
-
-@cache  # a command may look its agent up several times
-def _warn(text: str) -> None:
-    err.print(printable(text), style="yellow", soft_wrap=True, markup=False)

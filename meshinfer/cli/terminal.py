@@ -38,6 +38,9 @@ _FOLDED_COLUMNS = 24
 
 _COMMAND_HERE = re.compile(r"`(meshinfer [^`]+)`(?! (?:\w+ )?(?:on|there)\b)")
 
+_causes: list[Text] = []
+"""The warnings of `warn_of_cause`."""
+
 _VERBOSE = "meshinfer.verbose"
 _INSTANCE = r"instance '?[0-9a-f]{16}'?(?: epoch \d+)?"
 _WORDINGS = tuple(
@@ -187,6 +190,19 @@ def with_home(text: str, home: Path | None) -> str:
         return f"`{commands.replace(' && ', f'{option} && ')}{option}`"
 
     return _COMMAND_HERE.sub(add_option, text) if option else text
+
+
+def warn_of_cause(text: str) -> None:
+    """Warn once of something that may make this command fail."""
+    if (warning := Text(printable(text), style="yellow")) not in _causes:
+        _causes.append(warning)
+        err.print(warning, soft_wrap=True)
+
+
+def repeat_causes() -> None:
+    """Print those warnings again, below an error that may name the wrong cause."""
+    while _causes:
+        err.print(_causes.pop(0), soft_wrap=True)
 
 
 def show_details(context: typer.Context, verbose: bool) -> bool:
