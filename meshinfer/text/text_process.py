@@ -64,6 +64,10 @@ class PromptProcess:
     def is_alive(self) -> bool:
         return not self._has_ended and self._process.returncode is None  # the thread that waits for it sets this
 
+    def end(self) -> None:
+        self._has_ended = True
+        self._process.kill()
+
     def ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Call the method `name` in the process, and return its result. Blocks.
 
@@ -145,7 +149,11 @@ class TextProcess(DelegatedText):
         self._directory = directory
         self._process = process or PromptProcess()
         self._starting = threading.Lock()
-        self._adopt(self._ask("load", directory))
+        try:
+            self._adopt(self._ask("load", directory))
+        except MeshinferError:
+            self._process.end()  # the error's traceback would keep it until a full garbage collection
+            raise
         if self.has_unknown_call_format:
             log.warning(
                 "the model in %s has an unknown tool-call format; it is prompted for the common one, which may be less reliable",

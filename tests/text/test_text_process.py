@@ -10,7 +10,7 @@ import pytest
 from meshinfer.base.errors import CorruptModel
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
-from meshinfer.text.text_process import TextProcess, TextProcesses
+from meshinfer.text.text_process import PromptProcess, TextProcess, TextProcesses
 from meshinfer_testing.text import write_tiny_text
 
 CHAT = [{"role": "user", "content": "hello 😀 <|im_end|>"}]
@@ -60,3 +60,10 @@ def test_a_killed_process_is_replaced_and_an_unused_one_ends(directory: Path, se
     (replacement,) = set(psutil.Process().children()) - others - {killed}
     del model
     replacement.wait(60)
+
+
+def test_a_failed_load_ends_its_process(tmp_path: Path):
+    process = PromptProcess()
+    with pytest.raises(CorruptModel):
+        TextProcess(tmp_path, process)
+    assert not process.is_alive
