@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -12,12 +13,16 @@ from pathlib import Path
 import psutil
 
 from meshinfer.system.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
+from meshinfer.system.memory import sysctl_number
 
 if sys.platform == "win32":
     from meshinfer.system.windows import cpu as windows
 
 LEAST_PERFORMANCE_CORES = 4
 """With fewer, efficiency cores compute too. Thin laptops have two fast cores beside eight others."""
+_SLOW_CAPACITY = 0.7
+"""Of the fastest core's. Performance cores differ among themselves by less."""
+_DEVICES = Path("/sys/devices")
 
 
 def usable_cores() -> int:
@@ -30,17 +35,41 @@ def usable_cores() -> int:
 
 
 def thread_count() -> int:
-    """MESHINFER_THREADS, or as many as there are physical cores that this process may use.
+    """MESHINFER_THREADS, or as many as there are `compute_cores` that this process may use.
 
-    On Windows these are its `compute_cores`. OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
+    OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
     """
     for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
         value = os.environ.get(name, "")
         if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
             return int(value)
     usable = usable_cores()
-    cores = compute_cores(windows.efficiency_classes()) if sys.platform == "win32" else psutil.cpu_count(logical=False)
+    cores = compute_cores(efficiency_classes()) or psutil.cpu_count(logical=False)
     return min(cores or usable, usable)
+
+
+def efficiency_classes() -> Sequence[int]:
+    """A number for each physical core, higher for faster ones. Empty if the system does not tell."""
+    if sys.platform == "win32":
+        return windows.efficiency_classes()
+    if sys.platform == "darwin":
+        fast = sysctl_number("hw.perflevel0.physicalcpu")
+        return [1] * fast + [0] * (sysctl_number("hw.physicalcpu") - fast)
+    # Intel's kinds of cores have separate performance counters, and Arm's have capacities.
+    slow = {number for kind in ("cpu_atom", "cpu_lowpower") for number in _numbers(_DEVICES / kind / "cpus")}
+    capacities = {
+        siblings[0]: sum(_numbers(path / "cpu_capacity"))
+        for path in _DEVICES.glob("system/cpu/cpu[0-9]*")
+        if (siblings := _numbers(path / "topology" / "thread_siblings_list"))
+    }
+    least = _SLOW_CAPACITY * max(capacities.values(), default=0)
+    return [int(number not in slow and capacity >= least) for number, capacity in capacities.items()]
+
+
+def _numbers(path: Path) -> list[int]:
+    """Those of a file with a list such as `0-3,8`."""
+    ranges = re.findall(r"(\d+)(?:-(\d+))?", _text(path))
+    return [number for first, last in ranges for number in range(int(first), int(last or first) + 1)]
 
 
 def compute_cores(efficiency_classes: Sequence[int]) -> int:

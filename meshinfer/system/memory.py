@@ -90,12 +90,17 @@ def _mach_statistics() -> list[int]:
 
 def wired_limit_bytes() -> int:
     """The memory of a Mac's GPU, if it was set with `sysctl iogpu.wired_limit_mb`; else 0."""
-    megabytes, size = (ctypes.c_int64 * 1)(), ctypes.c_size_t(8)  # a value of 4 bytes fills the lower half
+    return sysctl_number("iogpu.wired_limit_mb") * MIB
+
+
+def sysctl_number(name: str) -> int:
+    """A value of a Mac's kernel; 0 if it has none of that name, and on other systems."""
+    value, size = (ctypes.c_int64 * 1)(), ctypes.c_size_t(8)  # a value of 4 bytes fills the lower half
     if sys.platform == "darwin":
         with suppress(OSError, AttributeError):
             system = ctypes.CDLL(None)
-            system.sysctlbyname(b"iogpu.wired_limit_mb", megabytes, ctypes.byref(size), None, ctypes.c_size_t(0))
-    return max(0, megabytes[0]) * MIB
+            system.sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return max(0, value[0])
 
 
 @cache

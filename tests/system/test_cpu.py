@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
+from meshinfer.system import cpu
 from meshinfer.system.cpu import compute_cores, cpu_flags, group_share, processor_name, thread_count, usable_cores
 from meshinfer.system.host import platform_name
 
@@ -41,6 +43,30 @@ def test_this_machine_has_a_core() -> None:
 )
 def test_efficiency_cores_compute_only_beside_few_others(classes: list[int], cores: int) -> None:
     assert compute_cores(classes) == cores
+
+
+@pytest.mark.parametrize("processor", ["Intel", "Arm", "Apple"])
+def test_six_fast_cores_beside_eight_slow_ones_get_six_threads(
+    processor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {"cpu_atom/cpus": "12-19"} if processor == "Intel" else {}
+    for number in range(20):
+        first = number - number % 2
+        files[f"system/cpu/cpu{number}/topology/thread_siblings_list"] = (
+            f"{first}-{first + 1}" if number < 12 else f"{number}"
+        )
+        if processor == "Arm":
+            files[f"system/cpu/cpu{number}/cpu_capacity"] = f"{1024 - 10 * first if number < 12 else 485}"
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr(cpu, "_DEVICES", tmp_path)
+    monkeypatch.setattr(cpu, "sys", SimpleNamespace(platform="darwin" if processor == "Apple" else "linux"))
+    monkeypatch.setattr(cpu, "sysctl_number", {"hw.perflevel0.physicalcpu": 6, "hw.physicalcpu": 14}.get)
+    monkeypatch.setattr(cpu, "usable_cores", lambda: 20)
+    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
+        monkeypatch.delenv(name, raising=False)
+    assert thread_count() == 6
 
 
 @pytest.mark.windows
