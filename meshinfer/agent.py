@@ -44,8 +44,12 @@ from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, observe_versions
-from meshinfer.serving.machine.devices import DevicePorts, NodeDevices, device_rules
-from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, mlx_channels, settings_on
+from meshinfer.serving.machine.facts import (
+    MachineFacts,
+    measure_with,
+    mlx_channels,
+    settings_on,
+)
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,
@@ -55,9 +59,8 @@ from meshinfer.serving.machine.gpu_nodes import (
     wait_for_nodes,
     warn_of_unused,
 )
+from meshinfer.serving.machine.hardware import HardwarePorts, NodeHardware
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
-from meshinfer.serving.machine.speed_probe import device_probe, node_probe
-from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles, keep_spare_copies
 from meshinfer.serving.model_files.hub_models import HubModels
@@ -175,8 +178,8 @@ async def run_agent(
             partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
         )
         on_step("measuring this machine")
-        settings, machine, other_gpus = await take_device(settings, _measure, warn_of_unused, further)
-        settings = settings_on(machine, settings)
+        on_any_device, machine, other_gpus = await take_device(settings, measure_with, warn_of_unused, further)
+        settings = settings_on(machine, on_any_device)
         models_home = further.main_home if further else settings.home
         store = ModelStore(settings.models_path, models_home)
         parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
@@ -231,30 +234,12 @@ async def run_agent(
         )
         if save_setting and serving.cache:
             serving.cache.save_switch = partial(save_setting, "disk_cache")
-        this_node, runners = serving.this_node, serving.seats.runners
         texts = TextProcesses()
-        library = MeshTextLibrary(texts.load, this_node, files, serving.planner.node_waits.absences)
-        memory = UsableMemory(
-            settings,
-            this_node.own_card,
-            this_node.announce,
-            lambda: runners.heartbeats().values(),
-            machine.device_memory_bytes,
-            gpu_free=gpu_free_bytes if machine.is_discrete else None,
-        )
-        rules = partial(device_rules, settings, is_further=further is not None)
-        probe_of = partial(device_probe, this_node, serving.seats, store, parts)
-        devices = NodeDevices(
-            settings,
-            DevicePorts(
-                this_node.own_card, this_node.announce, rules, lambda device, build: probe_of(device, build).run()
-            ),
-        )
-        runners.ran_out_of_memory, runners.pool_ran_out = memory.ran_out, devices.ran_out
+        library = MeshTextLibrary(texts.load, serving.this_node, files, serving.planner.node_waits.absences)
+        asked = trio.Event()
+        ports = HardwarePorts(serving.this_node, serving.seats, store, parts, partial(_clear_cache, serving), asked.set)
+        hardware = NodeHardware(on_any_device, machine, ports, further)
         serving.seats.backups.read_battery = battery
-        speed_probe = node_probe(
-            this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit
-        )
 
         def show(api: ApiAddress) -> None:
             on_started(
@@ -274,11 +259,10 @@ async def run_agent(
             )
 
         async with trio.open_nursery() as outer:
-            asked = trio.Event()
             outer.start_soon(_set_when_cancelled, asked, name="asked to leave")
             async with trio.open_nursery() as nursery:
                 on_step("opening the network")
-                nursery.start_soon(devices.run, name="devices")
+                nursery.start_soon(hardware.run, name="hardware")
                 await nursery.start(transport.run, name="transport")
                 await nursery.start(mesh.run, name="mesh")
                 nursery.start_soon(_follow_invitations, mesh, settings, membership, name="invitations")
@@ -288,8 +272,6 @@ async def run_agent(
                 nursery.start_soon(_refresh_card, own_card, store, parts, transfers, mesh.topology, name="refresh card")
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, parts, name="older models")
-                nursery.start_soon(speed_probe.run, name="speed probe")
-                nursery.start_soon(memory.run, name="usable memory")
                 nursery.start_soon(keep_spare_copies, serving.this_node, files.copy_layers, name="spare copies")
                 nursery.start_soon(
                     _ask_to_leave_on_low_battery, settings.leave_at_battery_percent, asked, name="battery"
@@ -308,7 +290,7 @@ async def run_agent(
                 if other_gpus:
                     on_step("starting the other GPUs")
                     await wait_for_nodes(len(other_gpus), transport.node_id, mesh.topology)
-                await devices.wait_until_listed()
+                await hardware.devices.wait_until_listed()
                 async with trio.open_nursery() as http:
                     close = trio.Event()
                     app = make_app(backend, settings, library)
@@ -344,14 +326,9 @@ async def run_agent(
             outer.cancel_scope.cancel()
 
 
-async def _measure(settings: Settings) -> MachineFacts:
-    return await measure_machine(
-        settings.home,
-        settings.memory_limit_bytes,
-        settings.memory_reserve,
-        limit_follows=settings.memory_limit_follows,
-        limit_share=settings.memory_limit_share,
-    )
+async def _clear_cache(serving: Serving, model_id: ModelId) -> None:
+    if serving.cache:
+        await serving.cache.clear(model_id, None)
 
 
 async def _follow_invitations(mesh: Mesh, settings: Settings, membership: OwnMesh) -> None:

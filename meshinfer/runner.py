@@ -7,7 +7,8 @@
     derive DIRECTORY FILE…    write the config and the text files of a GGUF model
     convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory, as earlier releases stored it
     accelerator               print which device this machine computes on
-    devices                   print the devices that llama.cpp finds
+    devices                   print the devices that llama.cpp finds, if its CPU passes a trial
+    trial DEVICE              compare one of its GPUs with the CPU
     speed --kinds K,…         measure this machine's speed and how much memory it can provide
     reference DIRECTORY FILE  print mlx-lm's own results for the self-test's question in FILE
     grammar --fd N …          follow the grammars of a seat's answers; its runner sends orders over the pipe N
@@ -31,6 +32,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,6 +47,7 @@ from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
 from meshinfer.engine.mlx.platform import Platform, prepare_process
+from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.pipeline.agent_connection import AgentConnection
@@ -54,6 +57,7 @@ from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.embedder_loop import EmbedderLoop
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
+from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import wait_for_calm
@@ -113,6 +117,7 @@ def main() -> None:
     convert.add_argument("--only-headers", action="store_true", help="the data of the tensors is missing")
     commands.add_parser("accelerator")
     commands.add_parser("devices").add_argument("--only-cpu", action="store_true")
+    commands.add_parser("trial").add_argument("device")
     speed = commands.add_parser("speed")
     speed.add_argument("--kinds", default="")
     speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
@@ -157,6 +162,8 @@ def main() -> None:
             _job(lambda: _reference(given.directory, given.question))
         case "devices":
             _job(lambda: _devices(only_cpu=given.only_cpu))
+        case "trial":
+            _job(lambda: _trial(given.device))
         case "speed":
             _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes, given.device, given.disk))
         case _:
@@ -186,16 +193,18 @@ def be_seat(connection: socket.socket) -> NoReturn:
         device = engine.prepare()
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer
+        watch = NanWatch(bool(device.memory_bytes or seat.offload.gpus), progress)
         with engine.reporting_out_of_memory():
             if load.placement.embedder:
-                _embed(engine, load, mailbox, progress, agent, files_stored)
-            _work(engine, load, mailbox, progress, agent, files_stored, messages)
+                _embed(engine, load, mailbox, progress, agent, files_stored, watch)
+            _work(engine, load, mailbox, progress, agent, files_stored, messages, watch)
     except MeshinferError as error:
         peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
         agent.send(RunnerFailed(error.code, error.what[:2048], error.expected[:512], error.do[:512], peak_bytes))
     except Exception as error:  # noqa: BLE001 - any error ends this process, and the agent must learn which
         traceback.print_exc()
-        agent.send(RunnerFailed("internal", f"{type(error).__name__}: {error}"[:2048]))
+        reported = unexpected_error(error)
+        agent.send(RunnerFailed(reported.code, reported.what[:2048]))
     agent.end_process(1)
 
 
@@ -259,6 +268,7 @@ def _work(
     agent: AgentConnection,
     files_stored: threading.Event,
     messages: _AgentMessages,
+    watch: NanWatch,
 ) -> NoReturn:
     """Load the seat, then run steps. Only this thread may use the engine."""
     began = time.monotonic()
@@ -279,7 +289,10 @@ def _work(
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
-        loop = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars)
+        # All-reduce hides which rank has computed a NaN.
+        loop = SeatLoop(
+            load, stepper, mailbox, progress, agent.send, grammars, watch=watch if seat.ranks == 1 else None
+        )
         _use_disk(stepper, load)  # only now: llama.cpp takes another KV format with the loop's limits
         try:
             rebind = loop.run()
@@ -300,6 +313,7 @@ def _embed(
     progress: RunnerCounters,
     agent: AgentConnection,
     files_stored: threading.Event,
+    watch: NanWatch,
 ) -> NoReturn:
     """`_work` for an embedding model or a reranker."""
     began = time.monotonic()
@@ -310,7 +324,7 @@ def _embed(
     )
     memory = embedder.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
-    loop = EmbedderLoop(embedder, mailbox, progress, agent.send, engine.reporting_out_of_memory)
+    loop = EmbedderLoop(embedder, mailbox, progress, agent.send, engine.reporting_out_of_memory, watch)
     while True:
         load = _rebound(load, loop.run(load))
 
@@ -359,7 +373,7 @@ def _job(work: Callable[[], str]) -> NoReturn:
         line, code = error_line(BadInput(str(error), expected="files that can be read and written")), 1
     except Exception as error:  # noqa: BLE001 - any error ends this process, and the caller must learn which
         traceback.print_exc()
-        line, code = error_line(MeshinferError(f"{type(error).__name__}: {error}")), 1
+        line, code = error_line(unexpected_error(error)), 1
     print(line, flush=True)  # noqa: T201 - the job's result
     sys.stderr.flush()
     os._exit(code)  # a normal exit may be aborted by MLX's threads
@@ -427,8 +441,20 @@ def _choose_gpus(*, only_cpu: bool) -> None:
 def _devices(*, only_cpu: bool) -> str:
     _choose_gpus(only_cpu=only_cpu)
     from meshinfer.engine.llama.devices import find_devices  # noqa: PLC0415 - needs the extra
+    from meshinfer.engine.llama.trial import try_device  # noqa: PLC0415
 
-    return msgspec.json.encode(find_devices()).decode()
+    found = find_devices()
+    with suppress(OSError):  # a full disk has no room for the models
+        try_device(CPU_DEVICE)
+    return msgspec.json.encode(found).decode()
+
+
+def _trial(device_id: str) -> str:
+    _choose_gpus(only_cpu=False)
+    from meshinfer.engine.llama.trial import try_device  # noqa: PLC0415 - needs the extra
+
+    try_device(device_id)
+    return json.dumps({"works": True})
 
 
 def _reference(directory: Path, question: Path) -> str:

@@ -126,6 +126,12 @@ class CorruptModel(MeshinferError):
     code = "corrupt_model"
 
 
+class EngineFault(MeshinferError):
+    """An engine has crashed, hung or computed a wrong result. Another device may work."""
+
+    code = "engine_fault"
+
+
 ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
     error.code: error
     for error in (
@@ -145,6 +151,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
         DeadlineExceeded,
         ProtocolError,
         CorruptModel,
+        EngineFault,
     )
 }
 """Restores the class of an error received as (code, what, expected, do)."""

@@ -79,6 +79,9 @@ def mesh(
     for node_id, node in nodes.items():
         if node.get("warning"):
             parts += ["", Text(printable(f"{name_of(node_id, nodes)}: {node['warning']}"), style="red")]
+        for fault in node.get("device_faults", ()):
+            text = with_home(fault, home) if node_id == here else fault
+            parts += ["", Text(printable(f"{name_of(node_id, nodes)}: {text}"), style="yellow")]
     if transfers := list(transfers_of(nodes)):
         parts += ["", *(Text(printable(line)) for line in transfers)]
     if len(nodes) > 1:

@@ -48,6 +48,7 @@ class RunnerCounters:
     cached_tokens: int = field(default=0, kw_only=True)
     restoring_bytes: int = field(default=0, kw_only=True)
     is_encoding: bool = field(default=False, kw_only=True)
+    has_computed_nan: bool = field(default=False, kw_only=True)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0

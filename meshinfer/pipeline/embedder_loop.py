@@ -11,17 +11,19 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError, QueueFull
+from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMemory, ProtocolError, QueueFull
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Embedder
+from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.embedder_queue import EmbedderQueue, QueuedBatch, StepPart
 from meshinfer.pipeline.mailbox import ORIGINS_LANE_RECORDS, Arrived, Broken, Mail, Mailbox, Opened
+from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import IDLE_SECONDS, WARM_UP_TOKENS
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.embeddings import EmbedderInput
-from meshinfer.wire.frames import Frame
+from meshinfer.wire.frames import Frame, Tensor, TensorSpec
 from meshinfer.wire.records import (
     MAX_OPEN_BATCHES,
     MAX_RECORD_BYTES,
@@ -55,7 +57,9 @@ class EmbedderLoop:
         progress: RunnerCounters,
         tell: Callable[[RunnerMessage], None],
         reporting_out_of_memory: Callable[[], AbstractContextManager[None]] = nullcontext,
+        watch: NanWatch | None = None,
     ) -> None:
+        self._watch = watch
         self._embedder = embedder
         self._mailbox = mailbox
         self._progress = progress
@@ -166,6 +170,9 @@ class EmbedderLoop:
         except OutOfMemory:
             raise
         except Exception as error:  # one bad input must not end the runner, and with it every other request
+            failure = error if isinstance(error, MeshinferError) else unexpected_error(error)
+            if isinstance(failure, EngineFault):
+                raise
             if len(parts) > 1:  # find out whose input it was
                 for part in parts:
                     self._step([part])
@@ -173,7 +180,6 @@ class EmbedderLoop:
             log.exception("a batch failed")
             batch = parts[0].batch
             self._queue.remove(batch)
-            failure = error if isinstance(error, MeshinferError) else MeshinferError(f"{type(error).__name__}: {error}")
             _fail(batch.channel, batch.record.session_id, failure)
             return
         now, start = self._progress.clock(), 0
@@ -194,6 +200,8 @@ class EmbedderLoop:
         try:
             with self._reporting_out_of_memory():
                 vectors = self._embedder.embed(inputs)
+            if self._watch:
+                self._watch.check([Tensor(TensorSpec("float32", (len(vectors) // 4,)), memoryview(vectors))])
             self._progress.end_step(decode=False)
         finally:
             self._progress.be_idle()

@@ -117,6 +117,7 @@ class LastStage:
         token_ids: Sequence[Sequence[int]],
         logits: Array,
         run_ahead: Callable[[Array], None] | None = None,
+        check_logits: Callable[[], None] = lambda: None,
     ) -> StepAnswer:
         """Finish a step that has passed all stages, and build the answer for the first stage.
 
@@ -125,6 +126,7 @@ class LastStage:
             token_ids: the step's input, one row for each session, with padding.
             logits: [rows, vocabulary] if the step samples, else None.
             run_ahead: on the GPU path, it gets the tokens of a decode step while they are computed, if a session may go on.
+            check_logits: called if sampling fails. It may raise, which interrupts the sessions instead of failing them.
 
         Raises:
             ProtocolError: the step refers to sessions that are unknown here.
@@ -144,9 +146,11 @@ class LastStage:
         if not control.samples:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:
-            return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits)))
+            return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits, check_logits)))
         goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)
         samples = self._sample(rows, logits, run_ahead if goes_on else None)
+        if any(isinstance(each, MeshinferError) for each in samples):
+            check_logits()
         return StepAnswer(tuple(self._emit(row, token) for row, token in zip(rows, samples, strict=True)))
 
     def fail_all(self, code: str, what: str) -> None:
@@ -159,7 +163,9 @@ class LastStage:
             # gossip, that this instance does not continue.
             self._grammars.clear()
 
-    def _verify(self, row: _Session, token_ids: Sequence[int], logits: Array) -> Iterator[SampledToken]:
+    def _verify(
+        self, row: _Session, token_ids: Sequence[int], logits: Array, check_logits: Callable[[], None]
+    ) -> Iterator[SampledToken]:
         """Sample the next token, and verify the draft tokens: sample further ones as long as they match.
 
         A token depends only on its logits, seed and index. So all are the same as without draft tokens.
@@ -172,6 +178,8 @@ class LastStage:
         for index in range(len(token_ids)):
             row.seen = seen[: len(seen) - len(token_ids) + index + 1]
             sample = samples[index] if samples else self._sample([row], logits[index : index + 1])[0]
+            if isinstance(sample, MeshinferError):
+                check_logits()
             is_accepted = index < proposed and isinstance(sample, Sample) and sample.token_id == token_ids[index + 1]
             counts = DraftCounts(0 if index else proposed, int(is_accepted), 0 if index else by_head)
             token = self._emit(row, sample, counts)

@@ -38,6 +38,7 @@ from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.mtp import with_draft_tokens
+from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.placement import DIRECT
@@ -115,6 +116,7 @@ class SeatLoop:
         grammars: of the sessions that are sampled here. Without them, answers cannot be held to a grammar.
         sleep: blocks this thread for some seconds.
         exchange: connects the ranks of a group.
+        watch: checks the results.
     """
 
     def __init__(
@@ -128,7 +130,9 @@ class SeatLoop:
         *,
         sleep: Callable[[float], None] = pause,
         exchange: Callable[..., RankExchange] = RankExchange,
+        watch: NanWatch | None = None,
     ) -> None:
+        self._watch = watch
         self._now, self._sleep, self._exchange = progress.clock, sleep, exchange
         self._load = load
         self._stepper = stepper
@@ -494,14 +498,16 @@ class SeatLoop:
             pass
         elif self._last_stage is None:
             activations = self._stepper.to_tensors(outputs, self._load.placement.activations)
+            if self._watch and len({count for _, _, count in control.rows}) == 1:  # padding may be NaN
+                self._watch.check(activations, lambda: self._stepper.to_tensors(carried))
             frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
             self._send_step(self._following, frame)
         elif self._first_stage is not None:
-            self._first_stage.answered(step, self._finish(self._last_stage, forwarded, tokens, outputs))
+            self._first_stage.answered(step, self._finish(self._last_stage, forwarded, tokens, outputs, carried))
         else:
             self._held = []
             try:
-                answer = self._finish(self._last_stage, forwarded, tokens, outputs)
+                answer = self._finish(self._last_stage, forwarded, tokens, outputs, carried)
                 self._seat_channels["answers out"].send(Frame(FrameKind.ANSWER, self._load.epoch, step, encode(answer)))
             finally:
                 held, self._held = self._held, None
@@ -530,9 +536,17 @@ class SeatLoop:
         progress.be_idle()
         self._refreshed_at = 0.0
 
-    def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:
+    def _finish(
+        self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any, carried: Sequence[Array]
+    ) -> StepAnswer:
+        def check_logits() -> None:
+            if self._watch:
+                self._watch.check(self._stepper.to_tensors([outputs]), lambda: self._stepper.to_tensors(carried))
+
         run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
-        answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
+        answer = last_stage.finish_step(
+            control, [] if tokens is None else tokens.tolist(), outputs, run_ahead, check_logits
+        )
         answer = with_draft_tokens(answer, control, self._stepper, last_stage)
         self._progress.tokens = last_stage.tokens
         return answer

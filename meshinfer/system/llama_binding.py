@@ -5,13 +5,14 @@ from __future__ import annotations
 import ctypes
 import importlib.util
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MissingExtra
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice, set_variables
 from meshinfer.system.host import is_windows
-from meshinfer.system.nvidia import cuda_variables
+from meshinfer.system.nvidia import cuda_variables, packaged_cuda_libraries
 
 _ENVIRONMENT = {
     "GGML_NO_BACKTRACE": "1",  # an abort would start a debugger, and bury its message under the stack
@@ -29,6 +30,15 @@ def _prefer_own_symbols() -> None:
         ctypes.CDLL(str(directory / "libllama.so"), mode=deep)
 
 
+def preload_cuda() -> None:
+    """Let a CUDA build find NVIDIA's packages. Linux does not search them, but reuses a loaded library of the same name."""
+    spec = importlib.util.find_spec("llama_cpp")
+    if spec and spec.origin and any(Path(spec.origin).with_name("lib").glob("libggml-cuda.so*")):
+        for path in packaged_cuda_libraries():
+            with suppress(OSError):  # the system may have it
+                ctypes.CDLL(str(path))
+
+
 def binding_variables() -> dict[str, str]:
     """The changes of the environment with which the binding is loaded. An empty value removes a variable."""
     changes = {name: value for name, value in _ENVIRONMENT.items() if name not in os.environ}
@@ -44,6 +54,7 @@ def import_binding() -> Any:
     prepare_c_runtime()
     set_variables(binding_variables())
     try:
+        preload_cuda()
         _prefer_own_symbols()
         return importlib.import_module("llama_cpp.llama_cpp")
     except ImportError:

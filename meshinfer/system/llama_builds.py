@@ -10,6 +10,7 @@ import os
 import platform
 import shlex
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from ctypes.util import find_library
 from dataclasses import dataclass
@@ -62,6 +63,8 @@ class LlamaBuild:
     backend: LlamaBackend
     folder: str
     """Empty: no wheel of the index runs on the machine."""
+    older_folders: tuple[str, ...] = ()
+    """Further ones that fit. CUDA's wheels use the instructions of whichever machine has built them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +107,10 @@ def this_machine() -> BuildHost:
 
 
 def _cuda_runtimes() -> frozenset[int]:
-    names = [find_library("cublas") or ""]
+    names = [
+        find_library("cublas") or "",
+        *(path.name for path in nvidia.packaged_cuda_libraries() if "cublas." in path.name),
+    ]
     names += [path.name for directory in nvidia.cuda_directories() for path in directory.glob("cublas64_*.dll")]
     return frozenset(
         major for major in (11, 12, 13) for name in names if f".so.{major}" in name or f"_{major}.dll" in name
@@ -112,13 +118,14 @@ def _cuda_runtimes() -> frozenset[int]:
 
 
 def builds_for(machine: BuildHost) -> list[LlamaBuild]:
-    """The builds that may run on `machine`, fastest first. The last one needs no GPU driver."""
+    """The builds that may run on `machine`, best first. The last one needs no GPU driver."""
     if machine.system == "darwin":
         return [build_of(LlamaBackend.METAL if machine.is_arm else LlamaBackend.CPU, machine)]
     fits = {
         LlamaBackend.CUDA: bool(machine.nvidia_gpus and machine.cuda_runtimes),
-        LlamaBackend.ROCM: machine.has_rocm,
         LlamaBackend.VULKAN: machine.has_gpu and machine.has_vulkan,
+        # After Vulkan: its wheels lack most integrated GPUs, and compute the CPU's layers without AVX.
+        LlamaBackend.ROCM: machine.has_rocm,
         LlamaBackend.CPU: True,
     }
     return [build_of(backend, machine) for backend, is_fit in fits.items() if is_fit]
@@ -130,11 +137,14 @@ def build_of(backend: LlamaBackend, machine: BuildHost) -> LlamaBuild:
         return LlamaBuild(backend, "")
     if backend is LlamaBackend.ROCM:
         return LlamaBuild(backend, "hip-radeon" if machine.system == "win32" else "rocm72")
-    return LlamaBuild(backend, _cuda_folder(machine) if backend is LlamaBackend.CUDA else backend.value)
+    if backend is LlamaBackend.CUDA:
+        folders = _cuda_folders(machine)
+        return LlamaBuild(backend, next(folders, ""), tuple(folders))
+    return LlamaBuild(backend, backend.value)
 
 
-def _cuda_folder(machine: BuildHost) -> str:
-    """The newest wheel that the runtime, the driver and all GPUs support. A capability of 0 is not known."""
+def _cuda_folders(machine: BuildHost) -> Iterator[str]:
+    """The wheels that the runtime, the driver and all GPUs support, newest first. A capability of 0 is not known."""
     capabilities = [gpu.capability for gpu in machine.nvidia_gpus if gpu.capability]
     for folder, major, driver, least in _CUDA_WHEELS:
         most = _NEWEST_FOR_CUDA_11 if major == 11 else float("inf")
@@ -143,8 +153,7 @@ def _cuda_folder(machine: BuildHost) -> str:
             and all(gpu.driver >= driver for gpu in machine.nvidia_gpus)
             and all(least <= each <= most for each in capabilities)
         ):
-            return folder
-    return ""
+            yield folder
 
 
 def missing_tool(backend: LlamaBackend) -> str:

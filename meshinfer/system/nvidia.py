@@ -28,6 +28,7 @@ DEVICE_VARIABLE = "MESHINFER_ENGINE_DEVICE"
 """Set by an agent for its engine processes: a GPU's UUID, or `CPU`. Without it, an engine takes the first usable GPU."""
 CPU = "none"
 ALL = "all"
+MIG_NAME = "MIG instance"
 LEAST_DRIVERS = {"mlx-cuda-13": 580, "mlx-cuda-12": 550}
 """By package of MLX's CUDA build. meshinfer installs the first."""
 LEAST_CAPABILITY = 7.5
@@ -173,6 +174,12 @@ def cuda_directories() -> list[Path]:
     return [path.parent for root in roots if root for path in Path(root).glob("bin/**/cublas64_*.dll")]
 
 
+def packaged_cuda_libraries() -> list[Path]:
+    """What llama.cpp's Linux wheels need from the packages that come with MLX's CUDA build, dependencies first."""
+    root = Path(sysconfig.get_path("platlib"), "nvidia")
+    return [path for name in ("cudart", "cublasLt", "cublas") for path in sorted(root.glob(f"*/lib/lib{name}.so.*"))]
+
+
 def cuda_variables() -> dict[str, str]:
     """The environment variables with which both engines find these. MLX knows only the directories of CUDA 12's packages."""
     directories = cuda_directories()
@@ -228,7 +235,7 @@ def _named(gpus: Sequence[Gpu], words: Sequence[str]) -> tuple[list[Gpu], list[s
     unknown: list[str] = []
     for word in filter(None, words):
         if word.startswith("MIG-"):  # a partition of a GPU, which this query does not list
-            found.setdefault(word, Gpu(len(gpus) + len(found), word, "MIG instance", driver=gpus[0].driver))
+            found.setdefault(word, Gpu(len(gpus) + len(found), word, MIG_NAME, driver=gpus[0].driver))
             continue
         named = [gpu for gpu in gpus if word in {ALL, str(gpu.index)} or (len(word) > 4 and gpu.uuid.startswith(word))]
         found.update((gpu.uuid, gpu) for gpu in named)

@@ -208,3 +208,9 @@ def exit_code_text(exit_code: int) -> str:
 def is_illegal_instruction(exit_code: int) -> bool:
     """Whether a child with this exit code ran an instruction that the processor lacks."""
     return exit_code in {-signal.SIGILL, _ILLEGAL_INSTRUCTION}
+
+
+def is_crash(exit_code: int) -> bool:
+    """Whether the child's own code has ended it. A kill, a lack of memory and an unreadable mapped file are no crashes."""
+    crashes = {-signal.SIGSEGV, -signal.SIGABRT, -signal.SIGFPE, 0xC0000005, 0xC0000094, 0xC0000374, 0xC0000409}
+    return exit_code in crashes or is_illegal_instruction(exit_code)

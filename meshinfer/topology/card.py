@@ -290,6 +290,10 @@ class NodeCard:
     """It can store, run and plan embedding models and rerankers. Earlier releases cannot."""
     routes: bool = field(default=False, kw_only=True)
     """It dials back, relays and accepts relayed connections (`transport.router`). Earlier releases do not."""
+    device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = field(
+        default=(), kw_only=True
+    )
+    """For each device that is not used because it has failed: what happened, and what to do."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

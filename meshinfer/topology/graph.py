@@ -205,6 +205,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "extras": list(card.extras),
         "engines": list(card.engines),
         "devices": [_device_to_json(card, device) for device in card.devices],
+        "device_faults": list(card.device_faults),
         "disk_read_gb": round(card.disk_bytes_per_second / 1e9, 3) or None,
     }
 

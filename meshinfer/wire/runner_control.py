@@ -243,6 +243,11 @@ class Heartbeat:
     """Size of the KV cache that it is restoring from disk. `busy_seconds` then counts from the latest block."""
     is_encoding: bool = False
     """Its vision encoder works. `busy_seconds` then counts from the latest slice."""
+    has_computed_nan: bool = False
+    """From finite inputs, on a CPU. A runner on a GPU fails with `COMPUTED_NAN` instead."""
+
+
+COMPUTED_NAN = "the GPU computed NaN or infinity"
 
 
 @dataclass(frozen=True, slots=True)

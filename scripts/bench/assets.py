@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import platformdirs
+from filelock import FileLock
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.extras import LLAMA_VERSION
@@ -48,9 +49,8 @@ def llama_cpp_source() -> Path:
     """The unpacked source distribution of llama-cpp-python. Downloads it and checks its hash if it is missing."""
     directory = ASSETS / f"llama-cpp-python-{LLAMA_VERSION}"
     source = directory / f"llama_cpp_python-{LLAMA_VERSION}"
-    if not source.exists():
-        directory.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=directory) as scratch:
+    with FileLock(directory / "lock"), tempfile.TemporaryDirectory(dir=directory) as scratch:
+        if not source.exists():
             run(sys.executable, "-m", "tarfile", "-e", source_archive(), scratch)
             Path(scratch, source.name).rename(source)
     return source

@@ -27,11 +27,21 @@ from meshinfer.cli.engine import install, wheels
 from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.system import llama_builds
 from meshinfer.system.llama_builds import BuildHost, LlamaBackend, builds_for
 from meshinfer.system.nvidia import Gpu
+from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 
 WHEEL = f"llama_cpp_python-{LLAMA_VERSION}-py3-none-any.whl"
+JOB = """
+import json, sys, llama_cpp
+if sys.argv[1] == "trial":
+    sys.exit(getattr(llama_cpp, "at_first_kernel", 0))
+gpu = {"device_id": "GPU0", "name": "Radeon 780M", "backend": "", "total_bytes": 1, "free_bytes": 1}
+print(json.dumps([gpu] * llama_cpp.has_gpu))
+"""
+"""The jobs `devices` and `trial`, for the substitute of the binding."""
 
 
 def nvidia_pc(driver: float, capability: float, *runtimes: int, system: str = "linux") -> BuildHost:
@@ -49,8 +59,8 @@ GAMING_PC = nvidia_pc(581.1, 8.9, 13)
         (BuildHost("linux"), ["cpu"]),
         (BuildHost("linux", has_vulkan=True), ["cpu"]),
         (BuildHost("linux", has_gpu=True, has_vulkan=True), ["vulkan", "cpu"]),
-        (BuildHost("linux", has_gpu=True, has_vulkan=True, has_rocm=True), ["rocm72", "vulkan", "cpu"]),
-        (BuildHost("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["hip-radeon", "vulkan", "cpu"]),
+        (BuildHost("linux", has_gpu=True, has_vulkan=True, has_rocm=True), ["vulkan", "rocm72", "cpu"]),
+        (BuildHost("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["vulkan", "hip-radeon", "cpu"]),
         (BuildHost("linux", runs_wheels=False), [""]),
         (GAMING_PC, ["cu130", "vulkan", "cpu"]),
         (nvidia_pc(581.1, 8.9, system="win32"), ["vulkan", "cpu"]),
@@ -75,7 +85,7 @@ class Index:
         wheel = self.root / folder / WHEEL
         with zipfile.ZipFile(wheel, "w") as archive:
             archive.writestr(f"llama_cpp/lib/libggml-{library}.so", "")
-            functions = f"llama_print_system_info = lambda: b'{features}'\nllama_supports_gpu_offload = lambda: {gpu}"
+            functions = f"llama_print_system_info = lambda: b'{features}'\nhas_gpu = {gpu}"
             archive.writestr("llama_cpp/__init__.py", f"{first}\nllama_backend_init = lambda: None\n{functions}")
         others = ["llama_cpp_python-9.0-py3-none-any.whl", WHEEL.replace("any", "linux_sparc"), "notes.txt"]
         links = [*others, f"{WHEEL}#sha256={hashlib.sha256(wheel.read_bytes()).hexdigest()}"]
@@ -110,6 +120,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[LlamaBack
             monkeypatch.setenv("PYTHONPATH", str(shutil.copy(arguments[-1], tmp_path / "installed.zip")))
 
     monkeypatch.setattr(install, "install_packages", pip)
+    monkeypatch.setattr(wheels, "engine_command", lambda *arguments: [sys.executable, "-c", JOB, *arguments])
     monkeypatch.setattr(install, "installed_backend", lambda: backends[-1] if backends else None)
     monkeypatch.setattr(install, "_libraries", list)
     monkeypatch.setattr(install, "this_machine", lambda: GAMING_PC)
@@ -135,6 +146,7 @@ def test_the_wheel_for_the_gpu_is_installed_once(index: Index, installed):
     [
         ({"first": "raise OSError('libcublas.so.13 is missing')"}, "does not load: OSError: libcublas.so.13"),
         ({"first": "import os; os._exit(132)"}, "does not load: it crashes"),
+        ({"first": "at_first_kernel = 'ggml-cuda.cu:97: ROCm error'"}, "it fails on Radeon 780M: the engine aborted"),
         ({"gpu": False}, "it finds no GPU"),
         ({"features": "AVX2 = 1 | AVX512 = 1"}, "it needs a processor with AVX512"),
     ],
@@ -144,6 +156,58 @@ def test_a_wheel_that_fails_its_trial_gives_way_to_the_next(index: Index, instal
     index.add("cu130", "cuda", **fault), index.add("vulkan", "vulkan")
     assert reason in run().stderr
     assert installed == [LlamaBackend.VULKAN]
+
+
+def test_an_older_cuda_wheel_comes_before_vulkan(index: Index, installed, monkeypatch):
+    monkeypatch.setattr(install, "this_machine", lambda: nvidia_pc(600.0, 8.9, 13))
+    (
+        index.add("cu132", "cuda", first="import os; os._exit(132)"),
+        index.add("cu130", "cuda"),
+        index.add("vulkan", "vulkan"),
+    )
+    run()
+    assert installed == [LlamaBackend.CUDA]
+
+
+@pytest.mark.parametrize("arguments", [(), ("--backend", "cpu")])
+def test_vulkan_without_a_gpu_replaces_a_cpu_wheel_that_crashes(index: Index, installed, arguments):
+    index.add("cpu", first="import os; os._exit(132)"), index.add("vulkan", "vulkan", gpu=False)
+    assert run(*arguments).exit_code == 0
+    assert installed == [LlamaBackend.VULKAN]
+
+
+def test_a_build_that_has_failed_in_an_agent_gives_way_until_a_retry(index: Index, installed, tmp_path: Path):
+    index.add("cu130", "cuda"), index.add("cpu")
+    run()
+    DeviceTrials(tmp_path / "home").record(TriedDevice("llama", "CUDA0", "GeForce", "CUDA"), "it aborted")
+    assert "GeForce with CUDA: it aborted" in run().stderr
+    assert installed == [LlamaBackend.CUDA], "the CPU's build would gain nothing"
+    index.add("vulkan", "vulkan")
+    run(), run()
+    assert installed == [LlamaBackend.CUDA, LlamaBackend.VULKAN]
+    CliRunner().invoke(app, ["engine", "retry"]), run()
+    assert installed[2:] == [LlamaBackend.CUDA]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it builds ELF libraries")
+def test_cuda_libraries_among_the_packages_are_seen_and_preloaded(tmp_path: Path, monkeypatch):
+    cublas, ggml = tmp_path / "nvidia/cu13/lib/libcublas.so.13", tmp_path / "llama_cpp/lib/libggml-cuda.so"
+    for path, options in ((cublas, ["-Wl,-soname,libtestblas.so"]), (ggml, ["-Wl,--no-as-needed", cublas])):
+        path.parent.mkdir(parents=True)
+        subprocess.run(["gcc", "-shared", *options, "-o", path, "-xc", "-"], input=b"", check=True)
+    (tmp_path / "llama_cpp/__init__.py").write_text(f"import ctypes; ctypes.CDLL({str(ggml)!r})")
+    (tmp_path / "llama_cpp/llama_cpp.py").touch()
+    fake_nvidia_smi(tmp_path, [gpu_line(0)])
+    program = f"""
+import sysconfig
+from meshinfer.system import llama_binding, llama_builds
+sysconfig.get_path, llama_builds.find_library = lambda _: {str(tmp_path)!r}, lambda _: None
+llama_binding.import_binding()
+print(llama_builds.builds_for(llama_builds.this_machine())[0].folder)
+"""
+    for name in ("PATH", "PYTHONPATH"):
+        monkeypatch.setenv(name, str(tmp_path))
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "cu130\n"
 
 
 def test_an_installed_build_that_no_longer_loads_is_replaced(index: Index, installed, tmp_path: Path, monkeypatch):

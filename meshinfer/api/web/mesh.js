@@ -21,7 +21,7 @@ export function Mesh() {
   const { nodes, instances, news, nodeId, version, warnings } = useLive();
   const cards = Object.values(nodes);
   const memory = cards.reduce((sum, node) => sum + node.memory_bytes, 0);
-  const troubles = Object.keys(warnings).length + cards.filter((node) => node.warning || node.version !== nodes[nodeId]?.version).length;
+  const troubles = Object.keys(warnings).length + cards.filter((node) => node.warning || node.device_faults?.length || node.version !== nodes[nodeId]?.version).length;
   const toDetails = () => document.getElementById("mesh-details").scrollIntoView();
   const mixed = new Set(cards.map(system)).size > 1;
   return html`<div class="stage">
@@ -75,6 +75,7 @@ function Troubles({ node, own }) {
   const update = `It has version ${node.version}, and this node ${own?.version}. Run \`meshinfer share\` on the newer one, and the line that it prints on the other.`;
   return html`
     ${node.warning && html`<${Problem} error=${{ message: `${node.name}: ${node.warning}` }} role=${null} />`}
+    ${node.device_faults?.map((fault) => html`<${Problem} error=${{ message: `${node.name}: ${fault}` }} role=${null} />`)}
     ${node.version !== own?.version && html`<${Problem} error=${{ message: update }} sentence=${`${node.name} runs another version of meshinfer.`} role=${null} />`}`;
 }
 

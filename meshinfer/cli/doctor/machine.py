@@ -34,6 +34,7 @@ from meshinfer.system.memory import available_bytes, is_commit_limited, total_by
 from meshinfer.system.nvidia import UnusedGpu
 from meshinfer.system.power import battery, idle_sleep, leaving_percent
 from meshinfer.system.privacy import private_temporary
+from meshinfer.topology.devices import Device
 from meshinfer.topology.placement import LLAMA_ENGINE
 
 LITTLE_DISK_BYTES = 5 * GIB
@@ -153,7 +154,7 @@ def devices(home: Path) -> list[Finding]:
 def llama_devices(home: Path) -> list[Finding]:
     """The devices on which llama.cpp would compute. Nothing without that engine."""
     from meshinfer.cli.engine.install import lacks_mtmd  # noqa: PLC0415
-    from meshinfer.serving.machine.device_choice import choose_devices  # noqa: PLC0415
+    from meshinfer.serving.machine.device_choice import choose_devices, with_reserved_memory  # noqa: PLC0415
     from meshinfer.serving.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
 
     here = settings(home)[0]
@@ -165,8 +166,11 @@ def llama_devices(home: Path) -> list[Finding]:
         findings.append(
             Finding("llama.cpp", "this build cannot read images", "run `meshinfer engine install`", "notice")
         )
-    free = {each.device_id: each.free_bytes for each in found}
+    free = {each.device_id: each.free_bytes for each in with_reserved_memory(found)}
     for device in choose_devices(found, device_rules(here)):
+        if failure := _llama_failure(home, device):
+            findings.append(Finding("llama.cpp", failure.what, failure.do, "notice"))
+            continue
         text = f"computes on {device.name} ({device.backend})"
         if not device.is_cpu:
             size = format_bytes(device.memory_bytes)
@@ -174,6 +178,21 @@ def llama_devices(home: Path) -> list[Finding]:
             text += f", which {f'may use {size} of the RAM' if device.shares_ram else own}"
         findings.append(Finding("llama.cpp", text))
     return findings
+
+
+def _llama_failure(home: Path, device: Device) -> MeshinferError | None:
+    """Why an agent would not use the device. A GPU without a verdict is tried now."""
+    from meshinfer.serving.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
+    from meshinfer.serving.machine.devices import installed_build  # noqa: PLC0415
+
+    tried = TriedDevice.of_llama(device, installed_build())
+    verdict = DeviceTrials(home).verdict(tried)
+    if verdict is None and not device.is_cpu:
+        try:
+            verdict = TrialVerdict(tried, "", trio.run(run_trial, device.device_id))
+        except MeshinferError as error:
+            return MeshinferError(f"{device.name} cannot be tried now: {error.what}", do=error.do)
+    return verdict.warning if verdict and verdict.failure else None
 
 
 def api_port(home: Path) -> Finding | None:

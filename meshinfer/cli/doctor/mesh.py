@@ -48,9 +48,14 @@ def findings(
         if node.get("warning")
         and not (has_checked_firewall and node_id == here and node["warning"].startswith(BLOCKED))
     ]
+    faults = [(node_id, fault) for node_id, node in nodes.items() for fault in node.get("device_faults", ())]
+    for node_id, fault in faults:
+        if not (has_checked_firewall and node_id == here):  # the checks of this machine have found them
+            text, _, do = fault.rpartition(". ")
+            found.append(Finding("gpu", f"{name_of(node_id, nodes)}: {text}", do, "notice"))
     found += _models(sections)
     # Problems that the cards show are reported above. The others are known only from the agent's warnings.
-    known = " ".join(one.text for one in found)
+    known = " ".join([*(one.text for one in found), *(fault for _, fault in faults)])
     for warning in sections["warnings"].values():
         is_on_cards = ALLOW_RUNNERS in warning["text"] or warning["text"].startswith((REFUSED, BLOCKED, NO_PATH))
         if warning["text"] not in known and not is_on_cards:

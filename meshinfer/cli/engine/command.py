@@ -1,4 +1,4 @@
-"""The commands `meshinfer engine list` and `meshinfer engine install`."""
+"""The commands `meshinfer engine list`, `install` and `retry`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Table, out, print_json
+from meshinfer.cli.terminal import Table, out, print_json, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
 from meshinfer.system.llama_builds import LlamaBackend
 
@@ -70,9 +70,25 @@ def install(
         raise BadInput("--wheel together with --backend or --compile", expected="only one way to get it")
     if index and not index.startswith(("http://", "https://")):
         raise BadInput(f"the index {index!r} is no URL", expected="one that begins with https:// or http://")
-    installed = _install_file(wheel) if wheel else install_llama(backend, index=index, compiles=compiles)
-    await_announcement(LLAMA, home_or_default(home), api_key)
+    home = home_or_default(home)
+    installed = _install_file(wheel) if wheel else install_llama(backend, index=index, compiles=compiles, home=home)
+    await_announcement(LLAMA, home, api_key)
     out.print(f"llama.cpp is installed, built for {installed}.")
+
+
+@app.command()
+def retry(home: HomeOption = None) -> None:
+    """Try the GPUs again that have crashed, hung or computed wrong results."""
+    from meshinfer.serving.machine.device_trials import DeviceTrials
+
+    trials = DeviceTrials(home_or_default(home))
+    failed = [each.device for each in trials.all() if each.failure]
+    for device in failed:
+        trials.forget(device)
+        when = "" if device.engine == LLAMA else ", at the latest after `meshinfer restart`"
+        out.print(printable(f"{device.name} is tried again with {device.backend}{when}."), markup=False, soft_wrap=True)
+    if not failed:
+        out.print("No device has failed with the present drivers.")
 
 
 def _install_file(wheel: Path) -> LlamaBackend:

@@ -1,7 +1,7 @@
 """Installs the best build of llama.cpp that works on this machine.
 
-A GPU's wheel comes first, then compiling for a GPU, then the CPU's wheel, then compiling for the CPU. What is installed stays
-until another build has passed its trial.
+A GPU's wheel comes first, then compiling for a GPU, then the CPU's wheel, then compiling for the CPU. The last resort is
+Vulkan's wheel without a GPU. What is installed stays until another build has passed its trial.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
+from typing import NamedTuple
 
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.cli.engine import wheels
@@ -16,9 +17,11 @@ from meshinfer.cli.progress import bars
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
+from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.system.c_runtime import runtime_advice
 from meshinfer.system.installer import free_libraries, install_packages
 from meshinfer.system.llama_builds import (
+    BuildHost,
     LlamaBackend,
     LlamaBuild,
     backend_of,
@@ -34,19 +37,26 @@ REQUIREMENTS = ("diskcache>=5.6.1",)
 """What the binding imports beyond meshinfer's own requirements."""
 
 
-def install_llama(backend: LlamaBackend | None = None, *, index: str = "", compiles: bool = False) -> LlamaBackend:
+def install_llama(
+    backend: LlamaBackend | None = None, *, index: str = "", compiles: bool = False, home: Path | None = None
+) -> LlamaBackend:
     """Install llama.cpp, unless this machine has its best build already. Returns the backend that it has then.
 
     Args:
         backend: take this one, even if it finds no GPU.
         index: a mirror of the binding's wheel index.
         compiles: do not ask an index, and replace what is installed.
+        home: leave out the backends whose GPUs have all failed for the agent of this home.
 
     Raises:
         MeshinferError: no build works.
     """
     machine, present = this_machine(), None if compiles else _working_backend(is_chosen=backend is not None)
     builds = [build_of(backend, machine)] if backend else builds_for(machine)
+    failed = _failed_backends(home) if home and not (backend or compiles) else set[LlamaBackend]()
+    builds = [build for build in builds if build.backend not in failed]
+    if present is not None and present in failed:  # it still computes on the CPU, and a new driver may repair it
+        builds[-1] = build_of(present, machine)
     backends = [build.backend for build in builds]
     if backend is None and present is not None and present not in (*backends, LlamaBackend.CPU):
         backends.insert(0, present)  # it finds a GPU, with libraries that `this_machine` does not see
@@ -54,7 +64,8 @@ def install_llama(backend: LlamaBackend | None = None, *, index: str = "", compi
         builds = builds[: backends.index(present)]
     if builds:
         install_requirements()
-    found = _first_working(builds, "" if compiles else index or wheels.INDEX, is_chosen=backend is not None)
+    ways = _ways(builds, machine, is_chosen=backend is not None)
+    found = _first_working(ways, "" if compiles else index or wheels.INDEX)
     if found is None:
         if present is not None and present in backends:
             return present
@@ -66,6 +77,17 @@ def install_llama(backend: LlamaBackend | None = None, *, index: str = "", compi
             f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
         )
     return installed
+
+
+def _failed_backends(home: Path) -> set[LlamaBackend]:
+    verdicts, failed = DeviceTrials(home).all(), set[LlamaBackend]()
+    for backend in (LlamaBackend.CUDA, LlamaBackend.VULKAN, LlamaBackend.ROCM):
+        own = [each for each in verdicts if (each.device.engine, each.device.backend.lower()) == (LLAMA, backend)]
+        if own and all(each.failure for each in own):
+            failed.add(backend)
+            text = f"{own[0].warning.what}. `meshinfer engine retry` allows it again."
+            err.print(printable(text), markup=False, soft_wrap=True)
+    return failed
 
 
 def _needs_gpu(backend: LlamaBackend, *, is_chosen: bool) -> bool:
@@ -119,18 +141,38 @@ def install_wheel(wheel: Path) -> LlamaBackend:
     return wheels.wheel_backend(wheel)
 
 
-def _first_working(builds: Sequence[LlamaBuild], index: str, *, is_chosen: bool) -> Path | None:
+class _Way(NamedTuple):
+    backend: LlamaBackend
+    folder: str
+    """Empty: it is compiled."""
+    needs_gpu: bool
+
+
+def _ways(builds: Sequence[LlamaBuild], machine: BuildHost, *, is_chosen: bool) -> list[_Way]:
+    """The ways to get one of these builds, best first."""
+    ways = [
+        _Way(build.backend, folder, _needs_gpu(build.backend, is_chosen=is_chosen))
+        for build in builds
+        for folder in dict.fromkeys((build.folder, *build.older_folders, ""))
+    ]
+    ways.sort(key=lambda way: (way.backend is LlamaBackend.CPU, not way.folder))
+    if ways and ways[-1].backend is LlamaBackend.CPU and machine.has_vulkan and machine.runs_wheels:
+        # Windows's CPU wheel crashes on common processors. Vulkan's is portable, and includes the CPU.
+        ways.append(_Way(LlamaBackend.VULKAN, LlamaBackend.VULKAN.value, needs_gpu=False))
+    return ways
+
+
+def _first_working(ways: Sequence[_Way], index: str) -> Path | None:
     """The first wheel that passes its trial. Tells why each one before it does not."""
-    ways = [(build, compiles) for build in builds for compiles in (False, True)]
-    for build, compiles in sorted(ways, key=lambda way: (way[0].backend is LlamaBackend.CPU, way[1])):
-        if not compiles and not (index and build.folder):
+    for way in ways:
+        if way.folder and not index:
             continue
         try:
-            wheel = _compiled(build.backend) if compiles else _fetched(index, build.folder)
-            wheels.try_wheel(wheel, needs_gpu=_needs_gpu(build.backend, is_chosen=is_chosen))
+            wheel = _fetched(index, way.folder) if way.folder else _compiled(way.backend)
+            wheels.try_wheel(wheel, needs_gpu=way.needs_gpu)
         except (MeshinferError, OSError) as error:
             why = error.what if isinstance(error, MeshinferError) else str(error)
-            what = f"No {build.backend} build" if compiles else f"No {build.backend} wheel"
+            what = f"No {way.backend} wheel" if way.folder else f"No {way.backend} build"
             err.print(printable(f"{what}: {why}."), markup=False, soft_wrap=True)
             index = "" if isinstance(error, PeerLost) else index
         else:

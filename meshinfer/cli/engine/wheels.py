@@ -10,24 +10,30 @@ import re
 import shutil
 import sys
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urldefrag, urljoin
 
 import filelock
 import httpx
+import msgspec
 import psutil
 from packaging.tags import sys_tags
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
-from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
+from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, PeerLost
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import GIB
 from meshinfer.models.digests import sha256_of
+from meshinfer.models.engine_crashes import job_error
+from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.http_download import download, one_line, open_client
+from meshinfer.serving.machine.device_choice import DeviceRules, choose_devices
+from meshinfer.serving.machine.device_trials import HANGS, TRIAL_SECONDS
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice
 from meshinfer.system.cpu import cpu_flags, usable_cores
 from meshinfer.system.files import cache_directory, move, temporary_directory
@@ -43,6 +49,8 @@ from meshinfer.system.llama_builds import (
     missing_tool,
 )
 from meshinfer.system.processes import run_tool, start_child, wait_watched, without_secrets
+from meshinfer.topology.devices import Device
+from meshinfer.wire.found_devices import FoundDevice
 
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 SOURCE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
@@ -55,15 +63,17 @@ _INDEX_SECONDS = 10.0
 _COMPILE_SECONDS = 6 * 3600.0
 """The CPU backend takes 8 minutes of one core; CUDA's kernels can take hours on a laptop."""
 _COMPILER_BYTES = 2 * GIB
-_TRIAL_SECONDS = 120.0
+_LOAD_SECONDS = 120.0
 _HOOK = "set(LLAMA_BUILD_COMMON OFF)\n"
 """The binding forces this library on, but does not install it."""
 _STEP = re.compile(rb"^\s*\[(?:(\d+)/(\d+)|\s*(\d+)%)\]", re.MULTILINE)
 """Of Ninja or Make."""
 _TRIAL = """
+from meshinfer.system.llama_binding import preload_cuda
+preload_cuda()
 import llama_cpp as library
 library.llama_backend_init()
-print(library.llama_print_system_info().decode(), "| GPU =", int(library.llama_supports_gpu_offload()))
+print(library.llama_print_system_info().decode())
 """
 _FLAGS = {"AVX": "avx", "AVX2": "avx2", "AVX512": "avx512f", "AVX_VNNI": "avx_vnni", "AVX512_VNNI": "avx512_vnni",
           "AVX512_BF16": "avx512_bf16", "AMX_INT8": "amx_int8", "DOTPROD": "asimddp", "MATMUL_INT8": "i8mm", "SVE": "sve"}  # fmt: skip
@@ -248,10 +258,10 @@ def wheel_backend(wheel: Path) -> LlamaBackend:
 
 
 def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
-    """Load a wheel's libraries in another process, without installing it.
+    """Let a wheel compute tiny models in other processes, without installing it.
 
     Raises:
-        MeshinferError: they do not load, need another processor, or find no GPU although they must.
+        MeshinferError: it does not load, needs another processor, or has no working GPU although it must.
     """
     with temporary_directory(parent=_directory("trials")) as scratch:
         try:
@@ -268,7 +278,7 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
     environment = {name: value for name, value in (without_secrets() | changes).items() if value or name not in changes}
     prepare_c_runtime()  # the trial inherits that a crash shows no dialog box
     try:
-        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env=environment)
+        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _LOAD_SECONDS, env=environment)
     except TimeoutError as error:
         raise MeshinferError("its library hangs when it is loaded") from error
     if done.returncode != 0:
@@ -279,5 +289,32 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
     flags = cpu_flags()
     if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
         raise MeshinferError(f"it needs a processor with {', '.join(lacking)}")
-    if needs_gpu and "GPU" not in features:
-        raise MeshinferError("it finds no GPU")
+    found = msgspec.json.decode(
+        _job(environment, "devices", *([] if needs_gpu else ["--only-cpu"])), type=tuple[FoundDevice, ...]
+    )
+    if needs_gpu:
+        _try_gpus([each for each in choose_devices(found, DeviceRules()) if not each.is_cpu], environment)
+
+
+def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
+    """One that works is enough: an agent leaves out the others."""
+    failures: list[str] = []
+    for gpu in gpus:
+        try:
+            with suppress(OutOfMemory):  # a model or a game has it for now
+                _job(environment, "trial", gpu.device_id)
+        except MeshinferError as error:
+            failures.append(f"it fails on {gpu.name}: {error.what}")
+        else:
+            return
+    raise MeshinferError("; ".join(failures) or "it finds no GPU")
+
+
+def _job(environment: dict[str, str], *arguments: str) -> str:
+    try:
+        done = run_tool(engine_command(*arguments), TRIAL_SECONDS, env=environment)
+    except TimeoutError as error:
+        raise MeshinferError(HANGS) from error
+    if done.returncode:
+        raise job_error(done)
+    return done.stdout.strip().rpartition("\n")[2]

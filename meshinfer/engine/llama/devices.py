@@ -14,6 +14,7 @@ from typing import Any
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama.library import failure, ggml_function, lc, start_backends
 from meshinfer.system.gpu_backends import BACKEND_VARIABLE
+from meshinfer.system.gpu_drivers import reserved_bytes
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import Offload
 from meshinfer.wire.found_devices import FoundDevice
@@ -78,6 +79,7 @@ def find_devices() -> tuple[FoundDevice, ...]:
                     min(its.memory_free, its.memory_total),
                     is_integrated=its.type == _INTEGRATED_GPU or backend == "MTL",
                     bus_id=_text(its.bus_id)[:32],
+                    reserved_bytes=reserved_bytes(_text(its.bus_id)) if its.type == _INTEGRATED_GPU else 0,
                 )
             )
     return tuple(found)

@@ -6,7 +6,7 @@ Each input of a step is a sequence of its own. llama.cpp has no input for token 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from contextlib import ExitStack
 
 import numpy as np
 
@@ -16,8 +16,9 @@ from meshinfer.engine.embedder_steps import plan_steps
 from meshinfer.engine.interface import MemoryReading
 from meshinfer.engine.llama.describe import card_of
 from meshinfer.engine.llama.embedder_card import STEP_TOKENS, graph_tokens
+from meshinfer.engine.llama.ggml import new_context
 from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
-from meshinfer.engine.llama.library import failure, lc, logged_lines
+from meshinfer.engine.llama.library import decode_error, failure, lc, logged_lines
 from meshinfer.models.formats.gguf_architectures import Pooling, gguf_pooling
 from meshinfer.system.cpu import thread_count
 from meshinfer.system.memory import resident_bytes
@@ -44,14 +45,13 @@ class LlamaEmbedder:
         parameters.n_threads = parameters.n_threads_batch = thread_count()
         parameters.embeddings, parameters.pooling_type = True, self._pooling
         parameters.kv_unified, parameters.no_perf = True, True
-        with logged_lines():
-            self._context: Any = lc.llama_init_from_model(layers.model, parameters)
-        if not self._context:
-            raise failure("llama.cpp cannot create a context")
+        with ExitStack() as resources, logged_lines():
+            self._context = new_context(layers.model, parameters, resources)
+            self._resources = resources.pop_all()
         self._batch = TokenBatch(parameters.n_batch)
 
     def close(self) -> None:
-        lc.llama_free(self._context)
+        self._resources.close()
         self._layers.close()
 
     def read_memory(self) -> MemoryReading:
@@ -82,5 +82,5 @@ class LlamaEmbedder:
         if memory := lc.llama_get_memory(self._context):
             lc.llama_memory_clear(memory, False)
         with logged_lines():
-            if (lc.llama_decode if memory else lc.llama_encode)(self._context, self._batch.fields):
-                raise failure(f"llama.cpp failed to compute a batch of {self._batch.size} tokens")
+            if code := (lc.llama_decode if memory else lc.llama_encode)(self._context, self._batch.fields):
+                raise failure(f"llama.cpp failed to compute a batch of {self._batch.size} tokens", decode_error(code))

@@ -1,15 +1,16 @@
-"""The layout of ggml's tensors in the pinned version, and the functions of ggml with which a slice is loaded and cut."""
+"""The layout of ggml's structures in the pinned version, and the functions of ggml with which a slice is loaded, cut and run."""
 
 from __future__ import annotations
 
 import ctypes
+from contextlib import ExitStack
 from functools import cache
 from typing import Any
 
 import numpy as np
 
 from meshinfer.base.errors import MissingExtra
-from meshinfer.engine.llama.library import ggml_function
+from meshinfer.engine.llama.library import failure, ggml_function, lc
 
 POINTER = ctypes.c_void_p
 F32, I32 = 0, 26
@@ -103,3 +104,40 @@ def bind(tensor: int, buffer: int, address: int) -> None:
     """Give a tensor its memory, in a `host_buffer`."""
     fields = GgmlTensor.from_address(tensor)
     fields.buffer, fields.data = buffer, address
+
+
+class _PoolParameters(ctypes.Structure):
+    """`ggml_threadpool_params`."""
+
+    _fields_ = (
+        ("cpumask", ctypes.c_bool * 512),
+        ("n_threads", ctypes.c_int),
+        ("prio", ctypes.c_int),
+        ("poll", ctypes.c_uint32),
+        ("strict_cpu", ctypes.c_bool),
+        ("paused", ctypes.c_bool),
+    )
+
+
+def new_context(model: int, parameters: Any, resources: ExitStack) -> int:
+    """A `llama_context` that lives as long as `resources`. Raises OutOfMemory if an allocation fails."""
+    pool = None
+    # Without OpenMP, as in the Linux wheels for GPUs, ggml would start and join its threads for each CPU part of a graph.
+    if b"OPENMP = 1" not in lc.llama_print_system_info():
+        # Idle threads do not poll: the lowest level spins for milliseconds, on cores that other stages need.
+        wanted = _PoolParameters(n_threads=max(parameters.n_threads, parameters.n_threads_batch), poll=0)
+        pool = _cpu_function(b"ggml_threadpool_new", POINTER)(ctypes.addressof(wanted))
+        resources.callback(_cpu_function(b"ggml_threadpool_free", None), pool)
+    if not (context := lc.llama_init_from_model(model, parameters)):
+        raise failure("llama.cpp cannot create a context")
+    resources.callback(lc.llama_free, context)
+    if pool:
+        ggml_function("llama_attach_threadpool", None, POINTER, POINTER, POINTER)(context, pool, pool)
+    return context
+
+
+def _cpu_function(name: bytes, result: Any) -> Any:
+    """A function of one pointer in the CPU's backend, which is a library of its own."""
+    backend = ggml_function("ggml_backend_reg_by_name", POINTER, ctypes.c_char_p)(b"CPU")
+    address = ggml_function("ggml_backend_reg_get_proc_address", POINTER, POINTER, ctypes.c_char_p)(backend, name)
+    return ctypes.CFUNCTYPE(result, POINTER)(address)

@@ -21,10 +21,10 @@ from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolE
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
-from meshinfer.engine.llama.ggml import memory_at
+from meshinfer.engine.llama.ggml import memory_at, new_context
 from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook
-from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
+from meshinfer.engine.llama.library import decode_error, failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
 from meshinfer.engine.llama.slices import SHORT_ROPE, Slice, TensorContent, slice_of
@@ -287,10 +287,7 @@ class RangeContext:
                 self._hook.install(parameters)
             if not layers.is_last:
                 parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
-            self.context: int = lc.llama_init_from_model(layers.model, parameters)
-            if not self.context:
-                raise failure("llama.cpp cannot create a context")
-            resources.callback(lc.llama_free, self.context)
+            self.context = new_context(layers.model, parameters, resources)
             if self._hook:
                 self._hook.check()
             if not (self._computes_logits or layers.slice.has_trailer):
@@ -439,7 +436,7 @@ class RangeContext:
         if code == _NO_SLOT:
             raise CacheFull(f"llama.cpp has no room for {size} more tokens in its KV cache")
         if code:
-            raise failure(f"llama.cpp failed to compute a batch of {size} tokens")
+            raise failure(f"llama.cpp failed to compute a batch of {size} tokens", decode_error(code))
         lc.llama_synchronize(self.context)
         if self._hook:
             self._hook.check()

@@ -17,15 +17,16 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
-from meshinfer.base.errors import MeshinferError, MissingExtra, OutOfMemory
+from meshinfer.base.errors import EngineFault, MeshinferError, MissingExtra, OutOfMemory
 from meshinfer.system.llama_binding import import_binding
 
 log = logging.getLogger(__name__)
 
 _WARNING, _ERROR, _CONTINUED = 3, 4, 5
 """Of `ggml_log_level`."""
+_GRAPH_FAILED = -3
 _ALLOCATION_FAILED = re.compile(
-    r"(failed|unable) to allocate|allocat\w+ .*failed|out of ?(device|host)? ?memory|bad_alloc|insufficient memory",
+    r"(failed|unable) to allocate|allocat\w+ .*failed|out ?of ?(device|host)? ?memory|bad_alloc|insufficient memory",
     re.IGNORECASE,
 )
 
@@ -110,3 +111,8 @@ def failure(what: str, kind: type[MeshinferError] = MeshinferError, *, do: str =
     if allocation := next(filter(_ALLOCATION_FAILED.search, errors), None):
         return OutOfMemory(f"{what}: {allocation}", do="close other programs, or use a smaller context")
     return kind(f"{what}: {errors[0]}" if errors else what, do=do)
+
+
+def decode_error(code: int) -> type[MeshinferError]:
+    """The class of error for a code of `llama_decode`."""
+    return EngineFault if code == _GRAPH_FAILED else MeshinferError

@@ -1,4 +1,4 @@
-"""Small GGUF models with random weights, for the speed probe (`engine.llama.speed`). They have no tokenizer, and 256 tokens."""
+"""Small GGUF models with random weights, for the speed probe and the trial of devices. They have no tokenizer, and 256 tokens."""
 
 from __future__ import annotations
 
@@ -46,6 +46,8 @@ class RandomModel:
     """Of a recurrent layer."""
     attention: RandomModel | None = None
     """One further layer at the end, without which llama.cpp does not run a hybrid model."""
+    is_centred: bool = False
+    """Weights have a mean of 0 and norms are 1, so the logits depend on every operation. For float16, Q8_0 and Q4_K."""
 
     @property
     def layer_weights(self) -> int:
@@ -76,7 +78,8 @@ class RandomModel:
             **self.keys,
         }
         metadata = {f"{self.architecture}.{key}": value for key, value in keys.items()}
-        _write(path, {"general.architecture": self.architecture, "tokenizer.ggml.model": "none", **metadata}, tensors)
+        general = {"general.architecture": self.architecture, "tokenizer.ggml.model": "none"}
+        _write(path, {**general, **metadata}, tensors, is_centred=self.is_centred)
 
 
 def transformer(shape: LayerShape, layers: int, type_: int, hidden: int = 0) -> RandomModel:
@@ -205,6 +208,19 @@ def _pattern(type_: int) -> bytes:
     return blocks.tobytes()
 
 
+def _centred(type_: int, size_bytes: int, rng: np.random.Generator) -> bytes:
+    """A norm in float32, or weights with a standard deviation of about 0.05."""
+    if type_ == F32:
+        return np.ones(size_bytes // 4, np.float32).tobytes()
+    if type_ == F16:
+        return rng.normal(0, 0.05, size_bytes // 2).astype(np.float16).tobytes()
+    # Q4_K: a scale, a minimum, and factors of 63 for both in all sub-blocks.
+    scales = struct.pack("<e", 7e-4) if type_ == Q8_0 else struct.pack("<ee", 1.7e-4, 7.5 * 1.7e-4) + b"\xff" * 12
+    blocks = rng.integers(-127, 128, size_bytes, np.int8).reshape(-1, GGML_TYPES[type_][2])
+    blocks[:, : len(scales)] = np.frombuffer(scales, np.int8)
+    return blocks.tobytes()
+
+
 def _encoded(value: str | float | list[int]) -> bytes:
     """A value of the metadata, after its type."""
     if isinstance(value, str):
@@ -220,7 +236,11 @@ def _text(text: str) -> bytes:
 
 
 def _write(
-    path: Path, metadata: Mapping[str, str | float | list[int]], tensors: Mapping[str, tuple[int, tuple[int, ...]]]
+    path: Path,
+    metadata: Mapping[str, str | float | list[int]],
+    tensors: Mapping[str, tuple[int, tuple[int, ...]]],
+    *,
+    is_centred: bool,
 ) -> None:
     header = [b"GGUF", struct.pack("<IQQ", 3, len(tensors), len(metadata))]
     header += [_text(key) + _encoded(value) for key, value in metadata.items()]
@@ -236,6 +256,9 @@ def _write(
         file.write(bytes(-file.tell() % _ALIGNMENT))
         for (name, (type_, shape)), size in zip(tensors.items(), sizes, strict=True):
             is_vector = type_ == F32 and (len(shape) == 1 or "ssm_" in name or "conv." in name)
+            if is_centred:
+                file.write(_centred(type_, size, np.random.default_rng(file.tell())))
+                continue
             value = -1.0 if name.endswith("ssm_a") else _SMALL  # a state must decay
             pattern = struct.pack("<f", value) * (size // 4) if is_vector else patterns[type_]
             for start in range(0, size, len(pattern)):

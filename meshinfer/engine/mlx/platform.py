@@ -94,7 +94,7 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
     """Prepare this process and import MLX. Call this before anything imports `mlx` or `mlx_lm`. Later calls change nothing.
 
     Args:
-        build: compile the CPU kernels if this processor has none yet. This takes half a minute. On a GPU, try a kernel.
+        build: compile the CPU kernels if this processor has none yet. This takes half a minute. A GPU has to pass its trial.
         only_models: this process uses neither mlx-lm's tokenizers nor its downloads.
 
     Raises:
@@ -104,7 +104,9 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
         prepare_c_runtime()
         _prepared.append(_prepare(_load_libraries(build=build), only_models))
         if build and not _prepared[0].is_cpu:
-            _try_gpu()
+            from meshinfer.engine.mlx.trial import try_device  # noqa: PLC0415 - the libraries must be loaded first
+
+            try_device()
     return _prepared[0]
 
 
@@ -130,13 +132,6 @@ def _load_libraries(*, build: bool) -> KernelStatus:
     if cpu_build is not None:
         ctypes.CDLL(str(cpu_build))  # after the kernels, or MLX's own calls would not reach them
     return kernels
-
-
-def _try_gpu() -> None:
-    """Fail now if the GPU cannot compute. CUDA compiles a gather at run time, so this also tries its compiler."""
-    import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
-
-    mx.eval(mx.ones((8, 8))[mx.array([1, 2])] @ mx.ones((8, 8)))
 
 
 def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:

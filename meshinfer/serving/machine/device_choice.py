@@ -6,6 +6,7 @@
 | the GPU on which MLX computes | the main pool, so both engines share one account |
 | another NVIDIA GPU on such a node | left out: it has a node of its own (`gpu_nodes`) |
 | the CPU, an integrated GPU, Metal | the RAM; left out on the node of a further GPU, which offers none |
+| an integrated GPU for which the firmware reserves much memory | a pool of that memory, like a discrete GPU |
 | a software renderer | left out unless it is asked for; it takes RAM |
 """
 
@@ -14,13 +15,15 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, Device
 from meshinfer.wire.found_devices import FoundDevice
 
 _SOFTWARE = re.compile(r"llvmpipe|lavapipe|swiftshader|basic render", re.IGNORECASE)
 _PORTABLE_BACKENDS = ("Vulkan", "OpenCL")
+_LEAST_RESERVED_SHARE = 0.5
+"""Of the system's RAM. A GPU with a smaller reservation gets more layers by sharing the RAM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +55,26 @@ class DeviceRules:
 def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[Device, ...]:
     """The devices for the node's card, the CPU first. A discrete GPU's own pool has its id."""
     devices: list[Device] = []
-    for each in (*(device for device in found if device.is_cpu), *_distinct_gpus(found)):
+    for each in (*(device for device in found if device.is_cpu), *_distinct_gpus(with_reserved_memory(found))):
         pool = _pool(each, rules)
         if pool is not None and (pool == MAIN_POOL or not rules.is_further):
             devices.append(Device(each.device_id, each.name, each.backend, each.total_bytes, _shares_ram(each), pool))
     return tuple(devices[:MAX_DEVICES])
+
+
+def with_reserved_memory(found: Sequence[FoundDevice]) -> list[FoundDevice]:
+    """The devices, with integrated GPUs as discrete ones where their reserved memory is large. The system does not see it."""
+    ram_bytes = next((each.total_bytes for each in found if each.is_cpu), 0)
+
+    def adjusted(device: FoundDevice) -> FoundDevice:
+        # ggml adds up reserved and shared memory, so at least what exceeds the RAM is reserved.
+        size = min(device.reserved_bytes or device.total_bytes - ram_bytes, device.total_bytes)
+        if not (device.is_integrated and 0 < _LEAST_RESERVED_SHARE * ram_bytes <= size):
+            return device
+        free = max(0, size - (device.total_bytes - device.free_bytes))
+        return replace(device, total_bytes=size, free_bytes=free, is_integrated=False)
+
+    return list(map(adjusted, found))
 
 
 def _distinct_gpus(found: Sequence[FoundDevice]) -> list[FoundDevice]:

@@ -2,6 +2,7 @@
 
 A short-lived process lists the devices, because the agent loads no engine, and because a GPU's driver may crash or hang. In that
 case a second one lists only the CPU. They run at the start, and whenever llama.cpp is installed or replaced by another build.
+A GPU is offered once it has passed its trial, and until it fails (`device_trials`).
 
 A GPU's pool is what was free there while this node had no seat on it, less the reserve. The operator's memory limit bounds each pool.
 """
@@ -14,26 +15,29 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from importlib import metadata
 
 import msgspec
 import trio
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
+from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.config import Settings
+from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE
-from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices
+from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices, with_reserved_memory
+from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice, run_trial
 from meshinfer.serving.machine.usable_memory import NEWS_SHARE, OUT_OF_MEMORY_SECONDS, children_bytes, offered_bytes
 from meshinfer.system import nvidia
 from meshinfer.system.gpu_backends import VULKAN_VARIABLE
 from meshinfer.system.memory import available_bytes, total_bytes
-from meshinfer.system.processes import last_line, reported_error
-from meshinfer.system.signals import exit_code_text
+from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import MAIN_POOL, RAM_POOL, Device, MemoryPool
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
@@ -44,6 +48,8 @@ ANSWER_SECONDS = 60.0
 """Time limit for listing the devices. It takes about a second, and a few more for each GPU that sleeps."""
 START_SECONDS = 20.0
 """How long the agent waits for the list before it serves requests. Raising it delays the start if a driver hangs."""
+_TRIALS_SECONDS = 15.0
+"""How long the CPU waits to be offered with the GPUs. A model that is loaded before their trials end does not use them."""
 RAM_SECONDS = 20.0
 """Interval for reading the free RAM where it is a further pool."""
 GPU_SECONDS = 300.0
@@ -68,10 +74,7 @@ async def ask_devices(only_cpu: bool) -> tuple[FoundDevice, ...]:
     if done.returncode == 0:
         with suppress(ValueError, msgspec.DecodeError):
             return msgspec.json.decode(line, type=tuple[FoundDevice, ...])
-    said = last_line(done.stderr).decode(errors="replace")[-200:]
-    raise reported_error(line) or MeshinferError(
-        f"it ended with {exit_code_text(done.returncode)}{said and ': '}{said}"
-    )
+    raise job_error(done)
 
 
 async def find_devices(
@@ -124,14 +127,25 @@ class DevicePorts:
     build: Callable[[], str] = installed_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """The total RAM, and what runners could have of it. Like `rules` and `build`, it blocks."""
+    trials: DeviceTrials | None = None
+    """None: all devices count as working."""
+    run_trial: Callable[[str], Awaitable[str]] = run_trial
 
 
 class NodeDevices:
-    """Writes `engines`, `devices` and `pools` to this node's card; `run` starts it."""
+    """Writes `engines`, `devices`, `pools` and `device_faults` to this node's card; `run` starts it."""
 
     def __init__(self, settings: Settings, ports: DevicePorts) -> None:
         self._settings, self._ports = settings, ports
-        self._devices: tuple[Device, ...] = ()
+        self._build = ""
+        self._chosen: tuple[Device, ...] = ()
+        """Those that the node would offer if all worked."""
+        self._working: dict[str, trio.CancelScope] = {}
+        """Each with the scope of its speed probe."""
+        self._warnings: dict[str, MeshinferError] = {}
+        """Why devices do not work. The empty id stands for the list itself."""
+        self._mlx_warnings: list[MeshinferError] = []
+        self._is_announced = False
         self._room: dict[str, tuple[int, int]] = {}
         """For each further pool, its size and what runners could have of it."""
         self._lowered: dict[str, tuple[int, float]] = {}
@@ -149,7 +163,7 @@ class NodeDevices:
     def ran_out(self, pool: str, got_bytes: int) -> None:
         """An allocation has failed: offer at most `got_bytes` of a further pool, at once and for a while."""
         self._lowered[pool] = got_bytes, trio.current_time() + OUT_OF_MEMORY_SECONDS
-        self._announce_pools()
+        self._announce()
         log.warning(
             "a model ran out of memory, so this node offers at most %s of %s for %s",
             format_bytes(got_bytes),
@@ -157,17 +171,83 @@ class NodeDevices:
             format_wait(OUT_OF_MEMORY_SECONDS),
         )
 
+    def tried(self, device_id: str) -> TriedDevice | None:
+        """The device as verdicts name it. None if this build has no such device."""
+        return next(
+            (TriedDevice.of_llama(each, self._build) for each in self._chosen if each.device_id == device_id), None
+        )
+
+    def give_up(self, device_id: str, why: str) -> None:
+        """Stop offering a device at once, and remember that. Without the CPU, llama.cpp is not offered at all."""
+        if self._ports.trials and (device := self.tried(device_id)) and (probe := self._working.pop(device_id, None)):
+            self._warn(device_id, self._ports.trials.record(device, why).warning)
+            probe.cancel()
+
+    def withdraw(self) -> None:
+        """Take the devices off the card until `run` is called again."""
+        self._is_announced = False
+        self._ports.announce(devices=(), pools=())
+
     async def run(self) -> None:
         """Follow the installation and the free memory until cancelled."""
         while True:
             build = await self._read_build()
             await self._list_devices(build)
-            self._listed.set()
-            async with trio.open_nursery() as probes:
-                for device in self._devices:
-                    probes.start_soon(self._ports.measure, device, build)
+            async with trio.open_nursery() as nursery:
+                for device in self._chosen:
+                    nursery.start_soon(self._offer, device)
+                with trio.move_on_after(_TRIALS_SECONDS):
+                    await wait_until(self._are_all_tried, 0.05)
+                self._is_announced = True
+                self._announce()
+                self._listed.set()
                 await self._follow_memory(build)
-                probes.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()
+
+    def _are_all_tried(self) -> bool:
+        return all(each.device_id in {*self._working, *self._warnings} for each in self._chosen)
+
+    async def _offer(self, device: Device) -> None:
+        """Offer and measure a device whenever it works."""
+        while True:
+            if self._ports.trials:
+                await self._wait_until_working(device, self._ports.trials)
+            log.info("llama.cpp computes on %s", device.name)
+            self._warnings.pop(device.device_id, None)
+            with trio.CancelScope() as self._working[device.device_id]:
+                self._announce()
+                await wait_until(lambda: self._is_announced, 0.05)
+                await self._ports.measure(device, self._build)
+                await trio.sleep_forever()
+
+    async def _wait_until_working(self, device: Device, trials: DeviceTrials) -> None:
+        tried = TriedDevice.of_llama(device, self._build)
+        while True:
+            verdict = await trio.to_thread.run_sync(partial(trials.verdict, tried))
+            if verdict is None and not device.is_cpu:  # the CPU was tried with the list
+                try:
+                    failure = await self._ports.run_trial(device.device_id)
+                except MeshinferError as error:
+                    what = f"llama.cpp cannot use {device.name} now: {error.what[:300]}"
+                    self._warn(device.device_id, MeshinferError(what, do="it is tried again every few minutes"))
+                    await trio.sleep(GPU_SECONDS)
+                    continue
+                verdict = await trio.to_thread.run_sync(partial(trials.record, tried, failure))
+            if verdict is None or not verdict.failure:
+                return
+            self._warn(device.device_id, verdict.warning)
+            await sleep_to_tick(LOOK_SECONDS)
+
+    def _warn(self, device_id: str, warning: MeshinferError) -> None:
+        if str(self._warnings.get(device_id)) != str(warning):
+            log.warning("%s", warning)
+            self._warnings[device_id] = warning
+            self._announce()
+
+    async def _read_mlx_failures(self) -> None:
+        """The nodes of further GPUs record theirs too, and then leave."""
+        verdicts = await trio.to_thread.run_sync(self._ports.trials.all) if self._ports.trials else []
+        self._mlx_warnings = [each.warning for each in verdicts if each.failure and each.device.engine != LLAMA_ENGINE]
 
     async def _read_build(self) -> str:
         is_offered = LLAMA_ENGINE in self._settings.offered_engines(self._ports.card().extras)
@@ -180,21 +260,22 @@ class NodeDevices:
                 await self._read_gpus()
             if trio.current_time() >= self._ram_read_at + RAM_SECONDS:
                 await self._read_ram()
-            self._announce_pools()
+            await self._read_mlx_failures()
+            self._announce()
             await sleep_to_tick(LOOK_SECONDS)
 
     async def _list_devices(self, build: str) -> None:
         found, warning = await find_devices(self._ports.ask) if build else ((), None)
+        chosen = choose_devices(found, await trio.to_thread.run_sync(self._ports.rules)) if found else ()
+        in_use = self._pools() - self._idle_gpus()
+        self._build, self._chosen, self._is_announced = build, chosen, False
+        self._working.clear()
+        self._warnings.clear()
         if warning is not None:
-            log.warning("%s", warning)
-        self._devices = choose_devices(found, await trio.to_thread.run_sync(self._ports.rules)) if found else ()
-        self._room = {pool: room for pool, room in self._room.items() if pool in self._pools()}
-        self._note_gpus(found, self._idle_gpus() | (self._pools() - self._room.keys()))
+            self._warn("", warning)
+        self._note_gpus(found, {device.pool for device in chosen} - in_use)
         await self._read_ram()
-        engines = self._settings.offered_engines((LLAMA,) if self._devices else ())
-        self._ports.announce(engines=engines, devices=self._devices, pools=self._offered())
-        if self._devices:
-            log.info("llama.cpp computes on %s", ", ".join(device.name for device in self._devices))
+        await self._read_mlx_failures()
 
     async def _read_gpus(self) -> None:
         idle, self._gpus_read_at = self._idle_gpus(), trio.current_time()
@@ -203,11 +284,14 @@ class NodeDevices:
 
     async def _read_ram(self) -> None:
         self._ram_read_at = trio.current_time()
-        if RAM_POOL in self._pools():
+        if any(device.pool == RAM_POOL for device in self._chosen):
             self._note(RAM_POOL, *await trio.to_thread.run_sync(self._ports.ram))
 
+    def _devices(self) -> list[Device]:
+        return [each for each in self._chosen if each.device_id in self._working and CPU_DEVICE not in self._warnings]
+
     def _pools(self) -> set[str]:
-        return {device.pool for device in self._devices} - {MAIN_POOL}
+        return {device.pool for device in self._devices()} - {MAIN_POOL}
 
     def _idle_gpus(self) -> set[str]:
         """The pools of discrete GPUs that no runner uses, and whose last runner has had time to end."""
@@ -217,7 +301,7 @@ class NodeDevices:
 
     def _note_gpus(self, found: Sequence[FoundDevice], pools: set[str]) -> None:
         self._gpus_read_at = trio.current_time()
-        for each in found:
+        for each in with_reserved_memory(found):
             if each.device_id in pools:
                 self._note(each.device_id, each.total_bytes, each.free_bytes)
 
@@ -231,12 +315,26 @@ class NodeDevices:
         settings, now = self._settings, trio.current_time()
         pools: list[MemoryPool] = []
         for pool, (size, room) in sorted(self._room.items()):
+            if pool not in self._pools():
+                continue
             limit = int(settings.memory_limit_share * size) or settings.memory_limit_bytes
             offer = MemoryPool(pool, size, offered_bytes(room, size, limit, settings.memory_reserve, follows=True))
             most, until = self._lowered.get(pool, (0, -math.inf))
             pools.append(replace(offer, usable_bytes=min(most, offer.usable_bytes)) if now < until else offer)
         return tuple(pools)
 
-    def _announce_pools(self) -> None:
-        if (pools := self._offered()) != self._ports.card().pools:
-            self._ports.announce(pools=pools)
+    def _announce(self) -> None:
+        if not self._is_announced:
+            return
+        card = self._ports.card()
+        measured = {replace(each, speeds=()): each for each in card.devices}
+        devices = tuple(measured.get(each, each) for each in self._devices())
+        warnings = [*([] if card.main_node_id else self._mlx_warnings), *self._warnings.values()]
+        fields = {
+            "engines": self._settings.offered_engines((LLAMA,) if devices else ()),
+            "devices": devices,
+            "pools": self._offered(),
+            "device_faults": tuple(str(each)[:640] for each in warnings[:MAX_DEVICES]),
+        }
+        if any(getattr(card, name) != value for name, value in fields.items()):
+            self._ports.announce(**fields)

@@ -21,18 +21,19 @@ from typing import Any
 import trio
 
 import meshinfer
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError
+from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
+from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import engine_command, run_engine
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
-from meshinfer.serving.machine.usable_memory import offered_bytes
+from meshinfer.serving.machine.usable_memory import children_bytes, offered_bytes
 from meshinfer.system.c_runtime import has_mlx_ring, runtime_advice
 from meshinfer.system.cpu import usable_cores
 from meshinfer.system.files import write_atomically
-from meshinfer.system.host import has_unified_memory, platform_name
+from meshinfer.system.host import has_symbol_interposition, has_unified_memory, platform_name
 from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.system.nvidia import mlx_library, own_gpu
 from meshinfer.system.processes import ChildOutput, last_line
@@ -130,6 +131,28 @@ async def measure_machine(
     )
 
 
+async def measure_with(settings: Settings) -> MachineFacts:
+    """`measure_machine` for an agent with these settings."""
+    return await measure_machine(
+        settings.home,
+        settings.memory_limit_bytes,
+        settings.memory_reserve,
+        limit_follows=settings.memory_limit_follows,
+        limit_share=settings.memory_limit_share,
+    )
+
+
+def assumed_cpu(machine: MachineFacts, settings: Settings) -> MachineFacts:
+    """What `measure_machine` will probably find on this machine's CPU. A repair cannot wait for that."""
+    has_kernels = has_symbol_interposition() and bool(shutil.which("g++") or any(KERNEL_SOURCES.glob("*.so")))
+    cpu = MachineFacts(machine.platform, "CPU", True, has_kernels, machine.cpu_cores, total_bytes(), 0)
+    own, room = settings_on(cpu, settings), available_bytes() + children_bytes()
+    usable = offered_bytes(
+        room, total_bytes(), own.memory_limit_bytes, own.memory_reserve, follows=own.memory_limit_follows
+    )
+    return replace(cpu, memory_usable_bytes=usable)
+
+
 def settings_on(machine: MachineFacts, settings: Settings) -> Settings:
     """`settings` with the sizes that depend on the device. Pure."""
     if settings.memory_limit_share:
@@ -211,6 +234,8 @@ async def _ask_engine() -> EngineFacts:
         raise DeadlineExceeded(f"the engine did not respond within {ENGINE_ANSWER_SECONDS:.0f} s", do=_TRY_AGAIN)
     output, errors = (text.decode(errors="replace").strip() for text in (done.stdout, done.stderr))
     if done.returncode != 0:
+        if isinstance(fault := job_error(done), EngineFault):
+            raise EngineFault(fault.what, do=runtime_advice() or _TRY_AGAIN)
         raise MeshinferError(
             f"the engine cannot be loaded: {(errors or output)[-500:] or 'it printed nothing'}",
             do=runtime_advice() or "reinstall meshinfer in a fresh environment",

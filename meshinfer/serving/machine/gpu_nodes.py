@@ -22,15 +22,18 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
+from meshinfer.serving.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice
 from meshinfer.system import nvidia
 from meshinfer.system.async_processes import kill_child, read_lines, send_message, start_child
+from meshinfer.system.host import gpu_api
 from meshinfer.system.processes import DEVNULL, PIPE, SOCKET_ARGUMENT, MessageSocket, module_command
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer.wire.large_values import pack, receive_value
@@ -108,23 +111,52 @@ async def take_device(
         os.environ[nvidia.DEVICE_VARIABLE] = device
         return await ask_engine(own)
 
+    def tell(failed: TrialVerdict) -> None:
+        on_unused(nvidia.UnusedGpu(failed.warning.what, failed.warning.do))
+
+    def has_failed(gpu: nvidia.Gpu | None) -> bool:
+        if failed := trials.failure(mlx_device(gpu)):
+            tell(failed)
+        return failed is not None
+
+    trials = DeviceTrials(further.main_home if further else settings.home)
     if further is not None:
-        return settings, await ask_on(further.gpu.uuid, settings), []
+        try:
+            return settings, await ask_on(further.gpu.uuid, settings), []
+        except EngineFault as error:
+            raise trials.record(mlx_device(further.gpu), error.what).warning from error
     choice = await trio.to_thread.run_sync(nvidia.choose_gpus, settings.gpus)
     for unused in choice.unused:
         on_unused(unused)
-    gpus = list(choice.used)
+    gpus = [gpu for gpu in choice.used if not has_failed(gpu)]
     while gpus:
         first, *others = gpu_shares(gpus, settings)
         own = replace(settings, memory_limit_bytes=first.memory_limit_bytes)
         try:
             return own, await ask_on(first.gpu.uuid, own), others
-        except MeshinferError as error:
+        except (EngineFault, DeadlineExceeded) as error:
+            tell(trials.record(mlx_device(first.gpu), error.what))
+        except MeshinferError as error:  # such as a GPU that is full, so it is tried again at the next start
             why = error.what.splitlines()[-1]  # of a traceback
             on_unused(nvidia.UnusedGpu(f"{first.gpu} is not used: {why}", "check it with nvidia-smi, then restart"))
-            gpus.remove(first.gpu)
-    avoids_gpu = nvidia.CPU in settings.gpus or await trio.to_thread.run_sync(nvidia.cuda_build)
-    return settings, await ask_on(nvidia.CPU if avoids_gpu else "", settings), []
+        gpus.remove(first.gpu)
+    if nvidia.CPU in settings.gpus or has_failed(None) or await trio.to_thread.run_sync(nvidia.cuda_build):
+        return settings, await ask_on(nvidia.CPU, settings), []
+    try:
+        return settings, await ask_on("", settings), []
+    except (EngineFault, DeadlineExceeded) as error:
+        if gpu_api() != "metal":
+            raise
+        facts = await ask_on(nvidia.CPU, settings)  # if this fails too, the GPU is not at fault
+        tell(trials.record(mlx_device(None), error.what))
+        return settings, facts, []
+
+
+def mlx_device(gpu: nvidia.Gpu | None) -> TriedDevice:
+    """An NVIDIA GPU, or (None) that of a Mac."""
+    if gpu is None:
+        return TriedDevice(DEFAULT_ENGINE, "Metal", "this Mac's GPU", "Metal")
+    return TriedDevice(DEFAULT_ENGINE, gpu.uuid, gpu.name, "CUDA")
 
 
 def warn_of_unused(unused: nvidia.UnusedGpu) -> None:
@@ -167,6 +199,8 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
             log.warning("%s: %s", settings.name, error)
             code = 1
         if code == 0 or leaving.is_set():  # it has left on purpose, such as on a low battery
+            return
+        if DeviceTrials(further.main_home).failure(mlx_device(further.gpu)):
             return
         if trio.current_time() > began + longest:
             pause = RESTART_SECONDS[0]

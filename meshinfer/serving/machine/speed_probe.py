@@ -26,7 +26,7 @@ from urllib.parse import quote
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import ModelId, PlacementId, digest_hex
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
@@ -397,7 +397,13 @@ def node_probe(
 
 
 def device_probe(
-    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device: Device, build: str
+    this_node: ThisNode,
+    seats: SeatService,
+    store: ModelStore,
+    parts: PartStore | None,
+    device: Device,
+    build: str,
+    on_crash: Callable[[str], None] = lambda _why: None,
 ) -> SpeedProbe:
     """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
     card = this_node.own_card
@@ -422,7 +428,13 @@ def device_probe(
         disk = None
         if device.is_cpu and not card().disk_bytes_per_second:
             disk = store.root if await trio.Path(store.root).is_dir() else this_node.settings.home
-        return await ask_process(replace(question, device_id=device.device_id, seconds=seconds, disk=disk))
+        try:
+            return await ask_process(replace(question, device_id=device.device_id, seconds=seconds, disk=disk))
+        except EngineFault as error:
+            if not device.is_cpu:
+                on_crash(error.what)
+                await trio.lowlevel.checkpoint()  # that may have cancelled this probe
+            raise
 
     return SpeedProbe(
         ProbePorts(

@@ -12,8 +12,9 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError
+from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.system.cpu import processor_name, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
@@ -109,6 +110,8 @@ def _report(done: ChildOutput[bytes]) -> SpeedReport:
     if done.returncode == 0:
         with suppress(ValueError, msgspec.DecodeError):
             return msgspec.json.decode(line, type=SpeedReport)
+    elif isinstance(fault := job_error(done), EngineFault):
+        raise fault
     elif error := reported_error(line):
         raise MeshinferError(error.what)
     errors = done.stderr.decode(errors="replace").strip()[-300:]

@@ -11,7 +11,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.runner_control import Heartbeat
 
 GONE_SECONDS = 5.0
@@ -76,3 +76,18 @@ class HeldRunner:
     """The format of its blocks of KV cache, once it has loaded its layers. Empty if it has none."""
     gives_way: bool = False
     """What an embedder was last sent in `GiveWay`."""
+    slept_seconds: float = 0.0
+    """The machine's total time in suspend when the runner started."""
+    is_settled: bool = False
+    """Its fault was reported, or it is being stopped. A crash then says nothing new about its device."""
+
+    @property
+    def seat(self) -> Seat:
+        return self.placement.seats[self.key.seat_index]
+
+    def hangs(self, seconds: float) -> bool:
+        """Whether it has been in one step for so long, without waiting for a disk."""
+        beat = self.heartbeat
+        if beat is None or beat.restoring_bytes or self.seat.offload.disk_expert_layers:
+            return False
+        return beat.busy_seconds >= seconds

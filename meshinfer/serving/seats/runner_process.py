@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import re
 import socket
 import tempfile
 from collections import deque
@@ -17,7 +16,8 @@ from typing import Protocol
 
 import trio
 
-from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
+from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.models.engine_crashes import crash_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.system.async_processes import kill_child, read_lines, receive_message, send_message, start_child
 from meshinfer.system.processes import (
@@ -46,13 +46,7 @@ STOP_GRACE_SECONDS = 2.0
 """From the request to stop until the kill. A runner only writes its last blocks, and its memory is needed for the next seat."""
 STDERR_LINES = 40
 """The last lines of a runner's standard error, kept for the log and the error message if it crashes."""
-_ABORT = re.compile(
-    r"(?:^|[/\\])(?P<assertion>[\w.-]+\.(?:c|cpp|cu|cuh|h|m):\d+: .+)"  # ggml's, after the path of its build
-    r"|^\s*what\(\):\s+(?P<gnu>.+)"  # an uncaught C++ exception
-    r"|uncaught exception of type (?P<llvm>.+)"
-)
-_REASON_LINES = 6
-_FAILED_ALLOCATION = re.compile(r"bad_alloc|out of ?(device|host)? ?memory|(failed|unable) to allocate", re.IGNORECASE)
+ILLEGAL_INSTRUCTION = "the engine was built with instructions that this processor lacks"
 
 
 class Runner(Protocol):
@@ -108,19 +102,13 @@ class Runner(Protocol):
 def crash_report(exit_code: int, last_errors: Iterable[str]) -> RunnerFailed | None:
     """What a runner could not report itself, because its engine's library has ended the process. None for other ends."""
     if is_illegal_instruction(exit_code):
-        what = "the engine was built with instructions that this processor lacks"
         return RunnerFailed(
-            BadInput.code, what, do="install it again on this node; for llama.cpp, run `meshinfer engine install`"
+            BadInput.code,
+            ILLEGAL_INSTRUCTION,
+            do="install it again on this node; for llama.cpp, run `meshinfer engine install`",
         )
-    lines = list(last_errors)
-    found = _ABORT.search(lines[-1]) if lines else None
-    if found is None:
-        return None
-    message = found[found.lastgroup or 0].strip()
-    # ggml logs the reason of a GPU's error, and then aborts with a general message.
-    if allocation := next(filter(_FAILED_ALLOCATION.search, (message, *lines[-_REASON_LINES:])), None):
-        return RunnerFailed(OutOfMemory.code, f"the engine ran out of memory: {allocation.strip()}")
-    return RunnerFailed(MeshinferError.code, f"the engine aborted: {message}")
+    error = crash_error(exit_code, list(last_errors))
+    return RunnerFailed(error.code, error.what) if error else None
 
 
 class RunnerProcess:
@@ -202,16 +190,19 @@ class RunnerProcess:
                         self._listening = message
                         self._heard.set()
                     await heard(message)
-            except (ProtocolError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            except ProtocolError as error:
                 self._last_errors.append(str(error))
+            except (trio.BrokenResourceError, trio.ClosedResourceError):
+                pass  # it has ended, and its own last line has the reason
             await self.stop()
             nursery.cancel_scope.cancel()
         if self._process.returncode and not self._was_killed:
             # Failover hides the crash from clients. MLX aborts on errors of the GPU, and only this text names them.
             errors = "".join(f"\n{line}" for line in self._last_errors)
             log.info("runner process %d ended with status %d%s", self.pid, self._process.returncode, errors)
-            if report := crash_report(self._process.returncode, self._last_errors):
-                await heard(report)
+        # Also after a kill: a process that writes its core dump seems to hang.
+        if self._process.returncode and (report := crash_report(self._process.returncode, self._last_errors)):
+            await heard(report)
         return self._exit_reason()
 
     async def stop(self, *, at_once: bool = False) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import MeshinferError, OutOfMemory
+from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
@@ -29,21 +29,23 @@ from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import AHEAD
+from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger, is_of_another_epoch
 from meshinfer.serving.seats.probe_gate import ProbeGate
-from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, offload_seconds
+from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION, Runner
+from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS, offload_seconds
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.power import suspended_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import RAM_POOL
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -73,6 +75,7 @@ PROCESS_SECONDS = 20.0
 """The same for a new process, from its start. It takes 1.3 s there, but Python itself may come from a cold disk."""
 CHAT_LINGER_SECONDS = 1.0
 """Embedders give way for this long after a session. The next turn of a tool-calling client follows at once."""
+_SUSPEND_SECONDS = 10.0
 SHARE_AFTER_OUT_OF_MEMORY = 0.8
 """After a failed allocation, the runner's peak counts with this share, except for weights that were loaded completely. On
 Metal, the peak includes the step that failed. Raising it risks further failures."""
@@ -127,6 +130,12 @@ class SeatRunners:
         """Called when an allocation of a runner has failed, with the memory that all runners together can expect."""
         self.pool_ran_out: Callable[[str, int], None] = lambda _pool, _usable_bytes: None
         """The same for a further pool."""
+        self.on_fault: Callable[[RunnerFault], None] = lambda _fault: None
+        """Called before the seat's failure is announced."""
+        self.may_start = trio.Event()
+        """Runners wait for this after `hold_starts`."""
+        self.may_start.set()
+        self._checked_at, self._overslept_seconds = math.inf, 0.0
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -157,6 +166,9 @@ class SeatRunners:
                     starting.scope.cancel()  # it may be fetching gigabytes
                 if isinstance(effect, EndRunner) and (held := self._held.get(effect.key)):
                     log.info("seat %s: stopping its runner: %s", effect.key, effect.reason)
+                    if effect.at_once and held.hangs(OFFLOAD_SECONDS):
+                        self._report_fault(held, f"a step took more than {OFFLOAD_SECONDS:.0f} s")
+                    held.is_settled |= not effect.at_once
                     stopping.start_soon(partial(held.runner.stop, at_once=effect.at_once))
         for effect in effects:
             if isinstance(effect, StartRunner) and self._nursery is not None:
@@ -216,6 +228,7 @@ class SeatRunners:
                 card = (await self._this_node.model_cards.get(placement.model_id)).card
                 draft_path = await self._draft_path(key, placement, card)
                 engine = placement.engine_of(placement.seats[key.seat_index])
+                await self.may_start.wait()
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
         except (MeshinferError, OSError) as error:
             code = error.code if isinstance(error, MeshinferError) else ""
@@ -232,7 +245,9 @@ class SeatRunners:
                 await runner.stop()
             return None
         log.info("seat %s: process %d is to be its runner", key, runner.pid)
-        held = files.held = self._held[key] = HeldRunner(key, placement, runner, card=card)
+        held = files.held = self._held[key] = HeldRunner(
+            key, placement, runner, card=card, slept_seconds=self._slept_seconds()
+        )
         settings, own = self._this_node.settings, self._this_node.own_card()
         terms = placement.context_tokens, placement.concurrency, own.arithmetic, settings.prefill_chunk_tokens
         return held, LoadSeat(
@@ -373,6 +388,8 @@ class SeatRunners:
     async def _heard(self, held: HeldRunner, message: RunnerMessage) -> None:
         if isinstance(message, Heartbeat):
             held.heartbeat = message
+            if message.has_computed_nan:
+                self._report_fault(held, "the CPU computed NaN or infinity")
             if not held.placement.embedder and (message.sessions or message.waiting or message.busy_seconds):
                 self._chat_at = trio.current_time()
         if isinstance(message, Listening):
@@ -388,6 +405,10 @@ class SeatRunners:
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
             # Before the seat fails: its repair must be planned with the lower figure.
             self._lower_offer(held, message.peak_engine_bytes)
+        if isinstance(message, RunnerFailed) and (
+            message.code == EngineFault.code or message.what == ILLEGAL_INSTRUCTION
+        ):
+            self._report_fault(held, message.what)
         if is_of_another_epoch(message, held.key):
             log.debug("seat %s: ignored %r, which is about another epoch", held.key, message)
         elif isinstance(message, Linked):
@@ -405,6 +426,31 @@ class SeatRunners:
             self._perform_soon(effects)
         else:
             self._changed()
+
+    def _report_fault(self, held: HeldRunner, what: str) -> None:
+        if not held.is_settled:
+            held.is_settled = True
+            steps = held.heartbeat.steps if held.heartbeat else 0
+            has_slept = self._slept_seconds() > held.slept_seconds + _SUSPEND_SECONDS
+            self.on_fault(RunnerFault(held.placement, held.seat, what, steps, has_slept, what == ILLEGAL_INSTRUCTION))
+
+    def _slept_seconds(self) -> float:
+        """On Windows the clock runs on during a suspend, and a check is late instead."""
+        late_seconds = trio.current_time() - self._checked_at
+        return suspended_seconds() + self._overslept_seconds + (late_seconds if late_seconds > _SUSPEND_SECONDS else 0)
+
+    def fail_seats(self, is_affected: Callable[[Placement, Seat], bool], why: str) -> None:
+        """End the seats on a device that the node no longer offers."""
+        for held in self._held.values():
+            if is_affected(held.placement, held.seat):
+                held.is_settled = True
+                self._perform_soon(self._ledger.fail(held.key, why, trio.current_time(), at_once=True))
+
+    def hold_starts(self) -> None:
+        """Start no runner until `may_start` is set, and do not use the spare: it has prepared another device."""
+        if self.may_start.is_set():
+            self.may_start = trio.Event()
+        self._spare.discard()
 
     def _lower_offer(self, failed: HeldRunner, peak_engine_bytes: int) -> None:
         """A GPU refuses allocations long before the RAM does, so a seat that has both has run out on its GPUs."""
@@ -452,6 +498,7 @@ class SeatRunners:
             while True:
                 await sleep_to_tick(LOOK_SECONDS)
                 now = trio.current_time()
+                self._overslept_seconds, self._checked_at = self._slept_seconds() - suspended_seconds(), now
                 if effects := self._ledger.look_at_runners(now):
                     await self.perform(effects)
                 out_of_reach = self._this_node.mesh.out_of_reach()
@@ -485,7 +532,12 @@ class SeatRunners:
     def _may_start_spare(self) -> bool:
         """Whether there is free memory for a runner, and no seat is loading or about to load, which it would slow."""
         is_idle = all(report.state in {"ready", "cut"} and not report.loads for report in self._ledger.reports())
-        return self._this_node.settings.spare_runner and self._has_memory_for_runner() and is_idle
+        return (
+            self._this_node.settings.spare_runner
+            and self._has_memory_for_runner()
+            and is_idle
+            and self.may_start.is_set()
+        )
 
     def _may_keep_spare(self) -> bool:
         """Whether there is free memory for the spare, or a leased seat is about to take it.

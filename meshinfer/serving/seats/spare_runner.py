@@ -64,6 +64,10 @@ class SpareRunner:
         log.debug("no spare runner is at hand; starting one takes about 2 s")
         return await self._start()
 
+    def discard(self) -> None:
+        """The present spare must get no seat."""
+        self._prepared = ""
+
     async def run(self) -> None:
         """Start and keep a spare whenever that is allowed."""
         try:
@@ -76,9 +80,11 @@ class SpareRunner:
 
     async def _check(self) -> None:
         spare = self._spare
-        if spare is not None and not (spare.is_alive and self._may_keep()):
+        if spare is not None and not (spare.is_alive and self._prepared and self._may_keep()):
             self._spare = None
-            log.debug("the spare runner ends: %s", "its memory is promised" if spare.is_alive else "it crashed")
+            log.debug(
+                "the spare runner ends: %s", "its memory or its device is gone" if spare.is_alive else "it crashed"
+            )
             await spare.stop()
         elif spare is None and trio.current_time() >= self._not_before and self._may_start():
             try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ctypes
 import re
 import sys
+import winreg
+from contextlib import suppress
 from ctypes import wintypes
 from functools import cache
 
@@ -16,6 +18,7 @@ import win32security
 _DISPLAY_CLASS = "{4d36e968-e325-11ce-bfc1-08002be10318}"
 _PRESENT_OF_CLASS = 0x100 | 0x200
 """CM_GETIDLIST_FILTER_PRESENT and CM_GETIDLIST_FILTER_CLASS."""
+_MOST_ADAPTERS = 32
 _LIST_CHARACTERS = 32 * 1024
 """A device's id has at most 200."""
 
@@ -35,3 +38,20 @@ def display_vendors() -> frozenset[int] | None:
     if list_devices(_DISPLAY_CLASS, ids, len(ids), _PRESENT_OF_CLASS) or not ids.value:
         return None
     return frozenset(int(vendor, 16) for vendor in re.findall(r"PCI\\VEN_([0-9A-F]{4})", "".join(ids).upper()))
+
+
+def display_drivers() -> list[str]:
+    """The versions of the display adapters' drivers."""
+    versions: set[str] = set()
+    for number in range(_MOST_ADAPTERS):
+        path = rf"SYSTEM\CurrentControlSet\Control\Class\{_DISPLAY_CLASS}\{number:04}"
+        with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, path) as key:
+            versions.add(str(winreg.QueryValueEx(key, "DriverVersion")[0]))
+    return sorted(versions)
+
+
+def installed_memory_bytes() -> int:
+    """The size of the memory modules, including what the firmware keeps from Windows. 0 if unknown."""
+    kibibytes = ctypes.c_uint64()
+    ctypes.WinDLL("kernel32").GetPhysicallyInstalledSystemMemory(ctypes.byref(kibibytes))
+    return 1024 * kibibytes.value

@@ -62,9 +62,11 @@ async def test_an_abort_is_reported_with_the_message_of_llama_cpp(tmp_path: Path
 @pytest.mark.parametrize(
     ("lines", "code", "text"),
     [
-        (["terminate called after throwing an instance of 'X'", "  what():  no device"], "internal", ": no device"),
-        (["libc++abi: terminating due to uncaught exception of type X: no device"], "internal", "X: no device"),
+        (["terminate called after throwing an instance of 'X'", "  what():  no device"], "engine_fault", ": no device"),
+        (["libc++abi: terminating due to uncaught exception of type X: no device"], "engine_fault", "X: no device"),
         (["terminate called after throwing …", "  what():  std::bad_alloc"], "out_of_memory", "std::bad_alloc"),
+        (["  what():  vk::Device::allocateMemory: ErrorOutOfDeviceMemory"], "out_of_memory", "OutOfDeviceMemory"),
+        (["rocBLAS error: Cannot read TensileLibrary.dat for gfx1103"], "engine_fault", "SIGABRT"),
         (["CUDA error: out of memory", r"D:\a\ggml-cuda.cu:97: CUDA error"], "out_of_memory", "error: out of memory"),
     ],
 )

@@ -15,6 +15,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices
+from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.serving.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.serving.machine.speed_probe import only_device
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
@@ -24,6 +25,7 @@ from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.found_devices import FoundDevice
 from meshinfer_testing.gpus import fake_nvidia_smi
+from tests.planning.test_engines import LARGE, best
 
 RTX = "NVIDIA GeForce RTX 4070"
 CPU = FoundDevice("CPU", "Ryzen 7", "CPU", 32 * GIB, 32 * GIB)
@@ -70,6 +72,9 @@ class Machine:
     cpu_error: str = ""
     rules: DeviceRules = DeviceRules()  # noqa: RUF009 - frozen
     measured: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
+    trials: DeviceTrials | None = None
+    outcomes: list[str | MeshinferError] = field(default_factory=list[str | MeshinferError])
+    """Of the next trials. Further ones hang."""
     card = replace(node_card("laptop", 8 * GIB), extras=("llama",), engines=("mlx", "llama"))
 
     def announce(self, **changes: Any) -> None:
@@ -79,6 +84,17 @@ class Machine:
         if error := self.cpu_error or ("" if only_cpu else self.gpu_error):
             raise MeshinferError(error)
         return (CPU,) if only_cpu else self.found
+
+    async def run_trial(self, device_id: str) -> str:
+        if not self.outcomes:
+            await trio.sleep_forever()
+        if isinstance(outcome := self.outcomes.pop(0), MeshinferError):
+            raise outcome
+        return outcome
+
+    @property
+    def offered(self) -> list[str]:
+        return [each.device_id for each in self.card.devices]
 
     async def measure(self, device: Device, build: str) -> None:
         self.measured.append((device.device_id, build))
@@ -94,6 +110,8 @@ class Machine:
             self.ask,
             lambda: self.build,
             lambda: (32 * GIB, 20 * GIB),
+            self.trials,
+            self.run_trial,
         )
         devices = NodeDevices(Settings(home=Path("unused"), **settings), ports)
         async with trio.open_nursery() as nursery:
@@ -128,6 +146,55 @@ async def test_the_card_follows_installations(autojump_clock: MockClock) -> None
         machine.announce(extras=())
         await trio.sleep(5)
         assert (machine.card.engines, machine.card.devices, machine.card.pools) == (("mlx",), (), ())
+
+
+async def test_a_verdict_holds_until_the_driver_or_the_build_changes(tmp_path: Path, autojump_clock: MockClock) -> None:
+    async def offered(driver: str, build: str, *outcomes: str) -> list[str]:
+        machine = Machine(build=build, trials=DeviceTrials(tmp_path, lambda: driver), outcomes=list(outcomes))
+        async with machine.running():
+            return machine.offered
+
+    assert await offered("25.1", "a") == ["CPU"], "its trial has not ended"
+    assert await offered("25.1", "a", "it aborted") == await offered("25.1", "a", "") == ["CPU"]
+    assert await offered("25.1", "b", "") == await offered("25.1", "b", "it aborted") == ["CPU", "Vulkan0"]
+    assert await offered("25.2", "b", "it aborted") == ["CPU"]
+    next((tmp_path / "device-trials").iterdir()).write_bytes(b"\xff{")
+    assert await offered("25.2", "b", "") == ["CPU", "Vulkan0"]
+
+
+async def test_a_gpu_that_is_full_is_tried_later(tmp_path: Path, autojump_clock: MockClock) -> None:
+    machine = Machine(trials=DeviceTrials(tmp_path), outcomes=[MeshinferError("no memory"), ""])
+    async with machine.running():
+        assert "no memory" in machine.card.device_faults[0]
+        await trio.sleep(GPU_SECONDS + 5)
+        assert (machine.offered, machine.card.device_faults) == (["CPU", "Vulkan0"], ())
+
+
+@pytest.mark.parametrize(("device", "left"), [("Vulkan0", ["CPU"]), ("CPU", [])])
+async def test_a_failed_device_leaves_the_card_at_once_also_if_that_cannot_be_stored(
+    tmp_path: Path, autojump_clock: MockClock, device: str, left: list[str]
+) -> None:
+    (tmp_path / "device-trials").touch()
+    machine = Machine(trials=DeviceTrials(tmp_path), outcomes=["", ""])
+    async with machine.running() as devices:
+        devices.give_up(device, "it aborted")
+        for _ in range(2):
+            assert (machine.offered, machine.card.pools, "llama" in machine.card.engines) == (left, (), bool(left))
+            await trio.sleep(10)
+
+
+@pytest.mark.parametrize(
+    ("ram", "reserved", "pool"), [(32, 0, 80), (64, 0, 48), (32, 96, 96), (64, 64, 64), (124, 4, 0)]
+)
+async def test_memory_that_the_firmware_reserves_is_offered(ram: int, reserved: int, pool: int) -> None:
+    """A Ryzen AI Max with 128 GB. Not every system reports the reservation."""
+    gpu = FoundDevice("Vulkan0", "Radeon 8060S", "Vulkan", 112 * GIB, 112 * GIB, True, reserved_bytes=reserved * GIB)
+    machine = Machine(found=(gpu, replace(CPU, total_bytes=ram * GIB)))
+    machine.announce(memory_usable_bytes=(ram - 5) * GIB, reads_gguf=True, kv_formats=True)
+    async with machine.running():
+        assert machine.card.usable_bytes("Vulkan0") == int(0.9 * (pool * GIB))
+    (seat,) = best(LARGE, machine.card, engine="llama").placement.seats
+    assert seat.offload.gpu_layers == LARGE.layer_count
 
 
 async def test_a_broken_driver_leaves_the_cpu(caplog: pytest.LogCaptureFixture) -> None:

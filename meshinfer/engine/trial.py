@@ -1,0 +1,24 @@
+"""What both engines' trials of a device have in common: their steps, and when a result is right."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import EngineFault
+
+PROMPT_TOKENS, DECODE_TOKENS = 64, 2
+"""A GPU has other kernels for prefill than for decode."""
+TOLERANCE = 0.2
+"""Relative error of a token's outputs. Activations in 8 or 16 bits cause up to 0.03, and a broken kernel about 1."""
+
+
+def compare_with_cpu(result: NDArray[Any], expected: NDArray[Any]) -> None:
+    """Raises EngineFault unless each row of `result` is that of `expected`, apart from rounding."""
+    if not np.isfinite(result).all():
+        raise EngineFault("it computed NaN or infinity")
+    error = float(np.max(np.linalg.norm(result - expected, axis=-1) / np.linalg.norm(expected, axis=-1)))
+    if not error <= TOLERANCE:
+        raise EngineFault(f"its results differ from the CPU's by {error:.0%}")

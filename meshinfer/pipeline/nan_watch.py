@@ -1,0 +1,50 @@
+"""Notices when a seat computes NaN or infinity from finite inputs.
+
+On a GPU that ends the runner before the values reach another stage, so the response continues on another device. On a CPU the
+model is at fault, and only its session fails. The agent learns of both (`serving.machine.device_faults`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+from meshinfer.base.errors import EngineFault
+from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.wire.frames import Tensor
+from meshinfer.wire.runner_control import COMPUTED_NAN
+
+_INFINITY_BITS = {"float16": 0x7C00, "bfloat16": 0x7F80}
+
+
+@dataclass(slots=True)
+class NanWatch:
+    """Checks the results of one runner."""
+
+    is_gpu: bool
+    counters: RunnerCounters
+    _has_received_nan: bool = False
+    """Its KV cache then spoils later steps too."""
+
+    def check(self, outputs: Iterable[Tensor], inputs: Callable[[], Iterable[Tensor]] = tuple) -> None:
+        """Raises EngineFault if a GPU has produced such values."""
+        if self._has_received_nan or not any(map(_has_nan, outputs)):
+            return
+        if any(map(_has_nan, inputs())):
+            self._has_received_nan = True
+        elif self.is_gpu:
+            raise EngineFault(COMPUTED_NAN)
+        else:
+            self.counters.has_computed_nan = True
+
+
+def _has_nan(tensor: Tensor) -> bool:
+    """Or positive infinity. Masks and logits may contain the negative one."""
+    if tensor.spec.dtype == "float32":
+        return not np.frombuffer(tensor.data, np.float32).max(initial=0) < np.inf
+    if (infinity := _INFINITY_BITS.get(tensor.spec.dtype)) is None:
+        return False
+    bits = np.frombuffer(tensor.data, np.uint16)
+    return bool(bits.view(np.int16).max(initial=0) >= infinity or bits.max(initial=0) > 0x8000 + infinity)

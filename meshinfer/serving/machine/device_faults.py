@@ -1,0 +1,68 @@
+"""Decides whether a device is to blame when its runner crashes, hangs or computes NaN. Pure.
+
+| the runner | consequence |
+|---|---|
+| was on a GPU | that GPU is no longer used |
+| had run many steps, or the machine has slept since its start | it starts again on the same GPU |
+| was on the CPU | the model is at fault, so the GPUs that failed with it are used again |
+| ran an illegal instruction in llama.cpp | that build is no longer used |
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+MLX_GPU = ""
+"""Stands for MLX's GPU among the ids of llama.cpp's devices."""
+PROVEN_STEPS = 1000
+"""A fault after this many steps is a rare one, and the CPU would cost more than its failovers. Raising it gives up GPUs sooner."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerFault:
+    """A crash, a hang or a NaN in a runner's engine."""
+
+    placement: Placement
+    seat: Seat
+    what: str
+    steps: int = 0
+    has_slept: bool = False
+    """Many drivers lose a process's GPU when the machine is suspended."""
+    is_illegal_instruction: bool = False
+
+
+@dataclass(slots=True)
+class DeviceBlame:
+    """The faults of one run of an agent."""
+
+    _blamed: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """Devices by the digest of the model with which they failed."""
+    _faulty_models: set[str] = field(default_factory=set[str])
+
+    def judge(self, fault: RunnerFault, node: NodeCard) -> tuple[str | None, list[str]]:
+        """The device to give up, if any, and those to use again."""
+        model, is_llama = fault.placement.model_digest, fault.placement.engine_of(fault.seat) == LLAMA_ENGINE
+        if fault.is_illegal_instruction:
+            return CPU_DEVICE if is_llama else None, []
+        if not fault.seat.offload.gpus if is_llama else node.is_cpu:
+            self._faulty_models.add(model)
+            return None, self._blamed.pop(model, [])
+        if fault.has_slept or fault.steps >= PROVEN_STEPS or model in self._faulty_models:
+            return None, []
+        # A crash seldom names its GPU. Of several, the one with the fewest layers is the smallest loss.
+        gpus = sorted(fault.seat.offload.gpus, key=lambda gpu: (gpu.device_id not in fault.what, gpu.layers))
+        device_id = gpus[0].device_id if is_llama else MLX_GPU
+        self._blamed.setdefault(model, []).append(device_id)
+        return device_id, []
+
+
+def uses_device(device_id: str, placement: Placement, seat: Seat) -> bool:
+    """Whether a seat has to end with this device. All depend on MLX's, which has the node's main pool."""
+    is_llama = placement.engine_of(seat) == LLAMA_ENGINE
+    return device_id == MLX_GPU or (
+        is_llama and device_id in {CPU_DEVICE, *(gpu.device_id for gpu in seat.offload.gpus)}
+    )

@@ -1,0 +1,135 @@
+"""Remembers which devices have computed a right result, and which have failed.
+
+A verdict holds until the engine's build or a GPU driver changes. Each has its own file in the home, because the agents of several
+GPUs and commands write them at the same time.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from importlib import metadata
+from pathlib import Path
+
+import msgspec
+
+from meshinfer.base.errors import EngineFault, MeshinferError
+from meshinfer.base.ids import digest_hex
+from meshinfer.models.engine_crashes import job_error
+from meshinfer.models.engine_jobs import run_engine
+from meshinfer.models.formats.extras import LLAMA_VERSION
+from meshinfer.system.files import write_atomically
+from meshinfer.system.gpu_drivers import driver_versions
+from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+
+log = logging.getLogger(__name__)
+
+TRIAL_SECONDS = 300.0
+"""A driver may first compile all its kernels, on a busy machine. The node serves with its other devices meanwhile."""
+HANGS = f"it computed nothing within {TRIAL_SECONDS:.0f} s"
+
+
+@dataclass(frozen=True, slots=True)
+class TriedDevice:
+    """A device with one build of an engine."""
+
+    engine: str
+    device_id: str
+    name: str
+    backend: str
+    build: str = ""
+
+    @classmethod
+    def of_llama(cls, device: Device, build: str) -> TriedDevice:
+        return cls(LLAMA_ENGINE, device.device_id, device.name, device.backend, digest_hex(build.encode()))
+
+
+@dataclass(frozen=True, slots=True)
+class TrialVerdict:
+    """Whether a device works."""
+
+    device: TriedDevice
+    drivers: str
+    failure: str = ""
+    """Empty if it works."""
+
+    @property
+    def warning(self) -> MeshinferError:
+        device, do = self.device, "update its driver, or run `meshinfer engine retry`"
+        if device.device_id == CPU_DEVICE:
+            do = "run `meshinfer engine install --compile`"
+        elif device.engine == LLAMA_ENGINE and device.backend != "Metal":
+            do += "; `meshinfer engine install` tries other builds"
+        engine = "MLX" if device.engine == DEFAULT_ENGINE else "llama.cpp"
+        return MeshinferError(f"{engine} does not use {device.name} with {device.backend}: {self.failure}", do=do)
+
+
+class DeviceTrials:
+    """The verdicts of one home. All methods block briefly."""
+
+    def __init__(self, home: Path, drivers: Callable[[], str] = driver_versions) -> None:
+        self._directory, self._read_drivers = home / "device-trials", drivers
+        self._unsaved: dict[TriedDevice, TrialVerdict] = {}
+
+    def verdict(self, device: TriedDevice) -> TrialVerdict | None:
+        """None if the device has to be tried."""
+        found = self._unsaved.get(device) or self._read(self._path(device))
+        return found if found and found.device == device else None
+
+    def failure(self, device: TriedDevice) -> TrialVerdict | None:
+        return found if (found := self.verdict(device)) and found.failure else None
+
+    def all(self) -> list[TrialVerdict]:
+        """Also those of builds that are no longer installed."""
+        return [*filter(None, map(self._read, sorted(self._directory.glob("*.json")))), *self._unsaved.values()]
+
+    def record(self, device: TriedDevice, failure: str = "") -> TrialVerdict:
+        verdict = TrialVerdict(device, self._drivers, " ".join(failure.split())[:240])
+        try:
+            write_atomically(self._path(device), msgspec.json.encode(verdict))
+            self._unsaved.pop(device, None)
+        except OSError as error:
+            log.info("cannot write to %s (%s); the next start will try %s again", self._directory, error, device.name)
+            self._unsaved[device] = verdict
+        return verdict
+
+    def forget(self, device: TriedDevice) -> None:
+        """A running agent notices this, and tries the device again. Raises OSError."""
+        self._unsaved.pop(device, None)
+        self._path(device).unlink(missing_ok=True)
+
+    @cached_property
+    def _drivers(self) -> str:
+        return digest_hex(f"{self._read_drivers()} {metadata.version('mlx')} {LLAMA_VERSION}".encode())
+
+    def _path(self, device: TriedDevice) -> Path:
+        return self._directory / f"{digest_hex(f'{device.engine} {device.device_id} {device.name}'.encode())}.json"
+
+    def _read(self, path: Path) -> TrialVerdict | None:
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            found = msgspec.json.decode(path.read_bytes(), type=TrialVerdict)
+            return found if found.drivers == self._drivers else None
+        return None
+
+
+async def run_trial(device_id: str) -> str:
+    """Let a GPU of llama.cpp compute tiny models. Returns how it has failed; empty if it works.
+
+    Raises:
+        MeshinferError: the trial says nothing about the GPU, such as while a game has all its memory.
+    """
+    try:
+        done = await run_engine(["trial", device_id], TRIAL_SECONDS)
+    except OSError as error:
+        raise MeshinferError(f"its process cannot be started: {error}") from error
+    if done is None:
+        return HANGS
+    if done.returncode == 0:
+        return ""
+    if isinstance(failure := job_error(done), EngineFault):
+        return failure.what
+    raise failure

@@ -1,0 +1,185 @@
+"""Runs what keeps this machine's devices on the node's card, and replaces a device that fails while the agent runs.
+
+The card loses a device before the seat's failure is announced, so the usual repair chooses the next one. A node whose MLX loses
+its GPU becomes a CPU node, with the RAM as its main pool. The node of a further GPU leaves instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.config import Settings
+from meshinfer.models.parts import PartStore
+from meshinfer.models.store import ModelStore
+from meshinfer.serving.machine.device_choice import DeviceRules
+from meshinfer.serving.machine.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
+from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
+from meshinfer.serving.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
+from meshinfer.serving.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
+from meshinfer.serving.machine.gpu_nodes import FurtherNode, mlx_device
+from meshinfer.serving.machine.speed_probe import device_probe, node_probe
+from meshinfer.serving.machine.usable_memory import UsableMemory
+from meshinfer.serving.seats.service import SeatService
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.system import nvidia
+from meshinfer.topology.devices import Device
+from meshinfer.wire.runner_control import COMPUTED_NAN
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class HardwarePorts:
+    """What `NodeHardware` needs from the agent."""
+
+    this_node: ThisNode
+    seats: SeatService
+    store: ModelStore
+    parts: PartStore
+    clear_cache: Callable[[ModelId], Awaitable[object]]
+    """Deletes a model's prefix cache on all nodes."""
+    leave: Callable[[], None]
+
+
+class NodeHardware:
+    """The devices of both engines, with their memory and their speed probes. `settings` are those before `settings_on`."""
+
+    def __init__(
+        self, settings: Settings, machine: MachineFacts, ports: HardwarePorts, further: FurtherNode | None = None
+    ) -> None:
+        self._settings, self._ports, self._further = settings, ports, further
+        self._machine = self._first_machine = machine
+        self._first_device = os.environ.get(nvidia.DEVICE_VARIABLE, "")
+        self._trials, self._blame = DeviceTrials(further.main_home if further else settings.home), DeviceBlame()
+        self._failed_gpu: TriedDevice | None = None
+        """Set while MLX computes on the CPU in its place."""
+        self._gpu: nvidia.Gpu | None = None
+        self._on_this_device = trio.CancelScope()
+        node, self._runners = ports.this_node, ports.seats.runners
+        self.devices = NodeDevices(
+            node.settings, DevicePorts(node.own_card, node.announce, self._rules, self._measure, trials=self._trials)
+        )
+        self._runners.pool_ran_out = self.devices.ran_out
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        self._gpu = await trio.to_thread.run_sync(nvidia.own_gpu)
+        if self._first_device.startswith("MIG-"):
+            self._gpu = nvidia.Gpu(0, self._first_device, nvidia.MIG_NAME)
+        async with trio.open_nursery() as nursery:
+            self._runners.on_fault = partial(self._on_fault, nursery)
+            while True:
+                with trio.CancelScope() as self._on_this_device:
+                    await self._serve()
+
+    async def _serve(self) -> None:
+        """Everything here depends on MLX's device."""
+        ports, node, runners = self._ports, self._ports.this_node, self._runners
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.devices.run, name="devices")
+            if self._failed_gpu:
+                await self._prepare_cpu()
+                nursery.start_soon(self._return_to, self._failed_gpu)
+            runners.may_start.set()
+            machine = self._machine
+            memory = UsableMemory(
+                settings_on(machine, self._settings),
+                node.own_card,
+                node.announce,
+                lambda: runners.heartbeats().values(),
+                machine.device_memory_bytes,
+                gpu_free=gpu_free_bytes if machine.is_discrete else None,
+            )
+            runners.ran_out_of_memory = memory.ran_out
+            probe = node_probe(
+                node, ports.seats, ports.store, ports.parts, kernels=machine.kernels, limit_memory=memory.limit
+            )
+            nursery.start_soon(memory.run, name="usable memory")
+            nursery.start_soon(probe.run, name="speed probe")
+
+    def _rules(self) -> DeviceRules:
+        # The machine's other GPUs keep their own nodes when MLX gives up this one.
+        settings = replace(self._settings, gpus=(self._gpu.uuid,)) if self._gpu else self._settings
+        return device_rules(settings, is_further=self._further is not None)
+
+    async def _measure(self, device: Device, build: str) -> None:
+        ports, on_crash = self._ports, partial(self._give_up, device.device_id)
+        await device_probe(ports.this_node, ports.seats, ports.store, ports.parts, device, build, on_crash).run()
+
+    def _on_fault(self, nursery: trio.Nursery, fault: RunnerFault) -> None:
+        model_id, card = fault.placement.model_id, self._ports.this_node.own_card()
+        guilty, innocent = self._blame.judge(fault, card)
+        if guilty is not None:
+            self._give_up(guilty, f"{fault.what} (with {model_id})")
+        for device_id in innocent:
+            log.warning("%s also fails on the CPU, so the GPU is used again", model_id)
+            if device := self._failed_gpu if device_id == MLX_GPU else self.devices.tried(device_id):
+                with suppress(OSError):
+                    self._trials.forget(device)
+        if fault.what == COMPUTED_NAN and fault.seat.end == fault.placement.layer_count:
+            # A last stage sees no results of a prefill, so it may have stored blocks with NaN.
+            nursery.start_soon(self._clear_cache, model_id)
+
+    async def _clear_cache(self, model_id: ModelId) -> None:
+        try:
+            await self._ports.clear_cache(model_id)
+        except (MeshinferError, OSError) as error:
+            log.warning("the prefix cache of %s may contain NaN, and cannot be cleared: %s", model_id, error)
+
+    def _give_up(self, device_id: str, why: str) -> None:
+        if device_id != MLX_GPU:
+            self.devices.give_up(device_id, why)
+        else:
+            verdict = self._trials.record(mlx_device(self._gpu), why)
+            log.warning("%s", verdict.warning)
+            if self._further:
+                self._ports.this_node.start_draining()
+                self._ports.leave()
+            else:
+                self._failed_gpu = verdict.device
+                self._move_mlx(nvidia.CPU, assumed_cpu(self._machine, self._settings))
+        self._runners.fail_seats(partial(uses_device, device_id), why)
+
+    async def _prepare_cpu(self) -> None:
+        """This may compile the CPU kernels. Seats are placed meanwhile, and their runners wait."""
+        try:
+            self._announce(await measure_with(self._settings))
+        except MeshinferError as error:
+            log.warning("MLX does not work on the CPU either: %s", error)
+
+    async def _return_to(self, gpu: TriedDevice) -> None:
+        """Wait until the GPU's failure is forgotten. It has passed its trial at the start."""
+        while await trio.to_thread.run_sync(self._trials.failure, gpu):
+            await sleep_to_tick(LOOK_SECONDS)
+        self._failed_gpu = None
+        self._move_mlx(self._first_device, self._first_machine)
+        self._runners.fail_seats(partial(uses_device, MLX_GPU), "its node returns to its GPU")
+
+    def _move_mlx(self, device: str, machine: MachineFacts) -> None:
+        os.environ[nvidia.DEVICE_VARIABLE] = device
+        self._on_this_device.cancel()
+        self._runners.hold_starts()
+        self.devices.withdraw()  # they name pools by MLX's device
+        self._announce(machine)
+
+    def _announce(self, machine: MachineFacts) -> None:
+        self._machine = machine
+        self._ports.this_node.announce(
+            accelerator=machine.accelerator,
+            computes_float32=machine.computes_float32,
+            keeps_weights=machine.keeps_weights,
+            memory_total_bytes=machine.memory_total_bytes,
+            memory_usable_bytes=machine.memory_usable_bytes,
+            runner_overhead_bytes=settings_on(machine, self._settings).runner_overhead_bytes,
+            speeds=(),
+        )

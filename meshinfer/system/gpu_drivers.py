@@ -1,0 +1,42 @@
+"""What the system knows about its GPUs without starting them: their drivers, and the memory that the firmware gives them."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+# ruff: noqa: PLC0415 - pywin32 is loaded at its first use
+
+_DRIVER_FILES = ("usr/share/vulkan/icd.d/*", "etc/vulkan/icd.d/*", "opt/rocm*/.info/version", "usr/lib/wsl/lib/*")
+"""An update of a driver's package replaces one of these."""
+
+
+def driver_versions(root: Path = Path("/")) -> str:
+    """A text that changes with an update of any GPU driver. Those of macOS, and parts of Linux's, come with the kernel."""
+    if sys.platform == "win32":
+        from meshinfer.system.windows import host
+
+        return " ".join(host.display_drivers())
+    facts = [platform.release(), platform.version()]
+    with suppress(OSError):
+        facts.append((root / "sys/module/nvidia/version").read_text(encoding="utf-8"))
+    for path in sorted(path for pattern in _DRIVER_FILES for path in root.glob(pattern)):
+        with suppress(OSError):
+            facts.append(f"{path.name} {path.stat().st_mtime_ns}")
+    return " ".join(facts)
+
+
+def reserved_bytes(bus_id: str, root: Path = Path("/")) -> int:
+    """The memory that the firmware has taken from the RAM for the integrated GPU at this PCI address. 0: none, or unknown."""
+    if sys.platform == "win32":
+        from meshinfer.system.windows import host
+
+        return max(0, host.installed_memory_bytes() - psutil.virtual_memory().total)
+    try:
+        return int((root / "sys/bus/pci/devices" / bus_id / "mem_info_vram_total").read_bytes())
+    except (OSError, ValueError):
+        return 0

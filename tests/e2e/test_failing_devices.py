@@ -1,0 +1,115 @@
+"""A GPU that fails gives way to the CPU, on a real agent that has no other node to turn to."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.testing.agent_process import RunningAgent
+from meshinfer_testing.gpus import fake_gpus, gpu_line
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, client, get, instances, local_mesh, wait_until
+from tests.e2e.test_several_gpus import ENGINE
+from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in
+
+pytestmark = [pytest.mark.ci, linux_only]
+
+TOKENS = 64
+FAILING_MLX = """
+    from dataclasses import replace
+
+    prepare, is_gpu = platform._prepare, platform.use_cuda()
+    if not is_gpu:
+        platform._load_libraries = platform.use_kernels
+    elif "accelerator" in sys.orig_argv:
+        platform._prepare = lambda *arguments: replace(prepare(*arguments), computes_float32=False)
+    else:
+        from meshinfer.pipeline.stage import PipelineStage
+
+        compute, steps = PipelineStage._compute, iter(range(50))
+        PipelineStage._compute = lambda *step: compute(*step) if next(steps, None) is not None else compute(*step) * {fault}
+"""
+"""Continues `ENGINE`: the GPU computes 50 steps."""
+
+
+@contextmanager
+def laptop(directory: Path, model_store: Path, engine: str = "llama") -> Iterator[RunningAgent]:
+    options = ("--engine", engine, "--no-discovery", "--set", f"spare_runner={str(engine == 'mlx').lower()}")
+    with local_mesh(directory, model_store, ("laptop",), *options) as mesh:
+        yield mesh.agents["laptop"]
+
+
+def card(agent: RunningAgent) -> Any:
+    return get(agent.url, "/topology")["nodes"][agent.node_id]
+
+
+def offers_gpu(agent: RunningAgent) -> bool:
+    return any(device["id"] == GPU for device in card(agent)["devices"])
+
+
+def survives_a_failover(agent: RunningAgent) -> None:
+    numbers = [f"{number}," for number in range(1, 40)]
+    prompt = " ".join(numbers[:9])
+    chunks = client(agent.url).completions.create(
+        model=MODEL, prompt=prompt, temperature=0, max_tokens=TOKENS, stream=True
+    )
+    words = "".join(chunk.choices[0].text for chunk in chunks).split()
+    assert words == numbers[9 : 9 + TOKENS // 4]
+    assert instances(agent.url)[0]["epoch"] > 1
+
+
+def test_a_gpu_that_aborts_is_avoided_until_it_is_tried_again(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
+):
+    fault, home = plug_in(tmp_path, monkeypatch), tmp_path / "laptop"
+    fault.write_text("abort 0")
+    with laptop(tmp_path, model_store) as agent:
+        assert "Paris" in ask(agent.url, FRANCE)
+        wait_until(lambda: bool(card(agent)["device_faults"]), PLACE_SECONDS, "the trial has ended")
+    fault.write_text("abort 50")
+    with laptop(tmp_path, model_store) as agent:
+        assert not offers_gpu(agent), "it would pass its trial now"
+        assert "Test GPU is tried again" in meshinfer("engine", "retry", home=home).stdout
+        wait_until(lambda: offers_gpu(agent), PLACE_SECONDS, "the GPU is offered")
+        survives_a_failover(agent)
+    with laptop(tmp_path, model_store) as agent:
+        assert not offers_gpu(agent)
+        status = " ".join(meshinfer("status", home=home).stdout.split())
+        assert f"invalid device function (with {MODEL})" in status
+        assert "engine retry" in status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "reason"), [("nan", "NaN"), ("error", "failed to compute"), ("hang", "a step took")])
+def test_other_faults_in_a_response(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, kind: str, reason: str
+):
+    plug_in(tmp_path, monkeypatch).write_text(f"{kind} 30")
+    with laptop(tmp_path, model_store) as agent:
+        wait_until(lambda: offers_gpu(agent), PLACE_SECONDS, "the GPU is offered")
+        survives_a_failover(agent)
+        findings = json.loads(meshinfer("doctor", "--json", home=tmp_path / "laptop", seconds=PLACE_SECONDS).stdout)
+        (finding,) = (each for each in findings if "Test GPU" in each["text"])
+        assert reason in finding["text"]
+        assert "engine retry" in finding["do"]
+
+
+@pytest.mark.parametrize("fault", ["float('nan')", pytest.param("os.abort()", marks=pytest.mark.slow)])
+def test_mlx_continues_on_the_cpu(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, fault: str):
+    for name, value in fake_gpus(tmp_path / "fakes", [gpu_line(0, 4000)]).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    no_probes = (Path(__file__).with_name("without_probes") / "sitecustomize.py").read_text()
+    (tmp_path / "fakes" / "sitecustomize.py").write_text(no_probes + ENGINE + FAILING_MLX.format(fault=fault))
+    with laptop(tmp_path, model_store, "mlx") as agent:
+        on_gpu = card(agent)["accelerator"]
+        survives_a_failover(agent)
+        assert card(agent)["accelerator"] != on_gpu
+        assert "MLX does not use NVIDIA GeForce RTX 4090" in card(agent)["device_faults"][0]
+        meshinfer("engine", "retry", home=tmp_path / "laptop")
+        wait_until(lambda: card(agent)["accelerator"] == on_gpu, PLACE_SECONDS, "MLX is back on the GPU")
