@@ -23,6 +23,9 @@ FACTOR = 5.0
 FLOOR_SECONDS = 2.0
 """Least timeout. A laptop that swaps or changes its Wi-Fi cell stalls for about a second, while a lost node must be
 noticed within 3 s."""
+_LOSS_FACTOR, _LOSS_SECONDS = 12.0, 4.0
+"""A decode step bounds the links' round trips, and TCP's retransmission timeouts grow with these. At 150 ms, two losses and a
+stall come close to `FLOOR_SECONDS`. So a step may take this many decode steps, up to this time."""
 UNKNOWN_SECONDS = 30.0
 """Timeout of the very first step, on top of `UNKNOWN_FACTOR` times what it would take if all stages were as fast as the
 first one. Another stage may be much slower (512 tokens at 20 tokens/s take 26 s), and so may the links. Each stage's
@@ -82,7 +85,8 @@ class StepTimeout:
         factor = context_factor(context_tokens, mean.context_tokens)
         usual = factor * mean.seconds * (max(chunk_tokens, LEAST_CHUNK_TOKENS) * self._stages if chunk_tokens else 1)
         if mean.seen >= FIRST_STEPS:
-            return max(FLOOR_SECONDS, FACTOR * usual)
+            trip = self._decode.seconds
+            return max(FLOOR_SECONDS, FACTOR * max(usual, trip), min(_LOSS_FACTOR * trip, _LOSS_SECONDS))
         if not mean.seen and not chunk_tokens:
             # A decode step takes no longer than a prefill step.
             usual = self._chunk_seconds * context_factor(context_tokens, self._prefill.context_tokens)

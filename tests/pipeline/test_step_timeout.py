@@ -34,7 +34,15 @@ def test_a_decode_step_behind_a_prefill_step_does_not_change_the_mean(stages: li
     for _ in range(5):
         patience.observe(0, sum(stages), was_idle=True)
         patience.observe(0, min(stages), was_idle=False)
-    assert sum(stages) <= patience.allowance(0) <= max(FLOOR_SECONDS, 5 * sum(stages) + 1e-6)
+    assert sum(stages) <= patience.allowance(0) <= max(2 * FLOOR_SECONDS, 5 * sum(stages) + 1e-6)
+
+
+def test_short_steps_on_distant_nodes_have_time_for_retransmissions():
+    patience = StepTimeout(3)
+    for _ in range(5):
+        patience.observe(512, 2.0, was_idle=True)
+        patience.observe(0, 0.3, was_idle=True)
+    assert patience.allowance(4) == patience.allowance(0) > 3
 
 
 def test_the_first_timeout_depends_on_the_speed_of_the_first_stage():
