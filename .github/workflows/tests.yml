@@ -106,7 +106,5 @@ jobs:
         with:
           persist-credentials: false
       - run: powershell -ExecutionPolicy Bypass -File scripts\install.ps1
-        env:
-          MESHINFER_FETCH_PYTHON: "yes"
       - name: Self-test
         run: '& "$env:LOCALAPPDATA\Programs\meshinfer\bin\meshinfer.exe" doctor --self-test'

@@ -116,17 +116,17 @@ def test_an_update_keeps_its_python_unless_another_is_named(laptop: Laptop):
     assert "missing.exe, which is not Python 3.13 to 3.15" in refused.stdout
 
 
-def test_a_downloaded_python_is_used_only_with_consent_and_its_hash(laptop: Laptop, tmp_path: Path):
+def test_a_downloaded_python_is_used_only_with_its_hash_and_unless_declined(laptop: Laptop, tmp_path: Path):
     script = laptop.clone / INSTALLER
     with sharing(tmp_path / "registry", "") as address:
         pack_python(archive := tmp_path / "registry" / "python.zip", "3.13")
         script.write_text(re.sub(r"https://api\.nuget[^']+", f"http://{address}/python.zip", script.read_text()))
-        refused = laptop.run(MESHINFER_FETCH_PYTHON="yes")
+        refused = laptop.run()
         assert not laptop.app.exists()
         script.write_text(re.sub(r"[0-9a-f]{64}", hashlib.sha256(archive.read_bytes()).hexdigest(), script.read_text()))
-        assert "set MESHINFER_FETCH_PYTHON to yes" in laptop.run().stdout
+        assert "set MESHINFER_FETCH_PYTHON to yes" in laptop.run(MESHINFER_FETCH_PYTHON="no").stdout
         assert not laptop.app.exists()
-        laptop.run(MESHINFER_FETCH_PYTHON="yes")
+        laptop.run()
 
     assert refused.returncode == 1
     assert "does not have the expected hash" in refused.stdout

@@ -80,13 +80,13 @@ function Expand-Folder([string]$Archive, [string]$Folder, [string]$Target) {
     } finally { $zip.Dispose() }
 }
 
-# Without a terminal, the reply is no.
+# Without a terminal, the reply is yes: unattended installations rely on that.
 function Confirm-Download {
     $reply, $lack = $env:MESHINFER_FETCH_PYTHON, 'This laptop has no Python 3.13 to 3.15 for x64.'
     if (-not $reply -and -not [Console]::IsInputRedirected) {
-        try { $reply = Read-Host "$lack Download Python $($Download.Version) from nuget.org? [y/N]" } catch { $reply = 'no' }
+        try { $reply = Read-Host "$lack Download Python $($Download.Version) from nuget.org? [Y/n]" } catch { $reply = 'yes' }
     }
-    if ("$reply" -notmatch '^y(es)?$') {
+    if ("$reply" -notmatch '^(y|yes|)$') {
         throw "$lack Install Python $($Download.Version) from python.org, or set MESHINFER_FETCH_PYTHON to yes."
     }
 }
