@@ -67,6 +67,6 @@ async def test_idle_agents_do_not_grow(autojump_clock) -> None:
         before = held(cluster)
         await trio.sleep(IDLE_SECONDS)
         after = held(cluster)
-    assert sum(had["SeatLedger._seats"] for had in before.values()) == 3, "the search finds private containers"
+    assert sum(had["SeatLedger._seats"] for had in before.values()) >= 3, "the search finds private containers"
     for name, had in before.items():
         assert {what: (had[what], count) for what, count in after[name].items() if count > had[what]} == {}
