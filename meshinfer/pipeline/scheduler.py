@@ -38,7 +38,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
-from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.base.errors import EngineFault, MeshinferError, ProtocolError
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel, send_record
@@ -305,6 +305,8 @@ class FirstStage:
         try:
             while self.images.is_due(number) and self._now() < began + ENCODING_SECONDS:
                 self.images.encode(number)
+        except EngineFault:
+            raise  # the session continues on another device
         except MeshinferError as error:
             self._fail(number, error.code, str(error)[:2048])
             self._end([number])

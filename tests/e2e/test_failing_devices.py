@@ -12,8 +12,10 @@ import pytest
 
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer_testing.gpus import fake_gpus, gpu_line
+from meshinfer_testing.real_agents.agent_group import agent_group
+from meshinfer_testing.real_agents.wifi import WifiLaptops
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, client, get, instances, local_mesh, wait_until
+from tests.e2e.mesh import FRANCE, HTTP, MODEL, PLACE_SECONDS, ask, client, get, instances, local_mesh, wait_until
 from tests.e2e.test_several_gpus import ENGINE
 from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in
 
@@ -85,7 +87,10 @@ def test_a_gpu_that_aborts_is_avoided_until_it_is_tried_again(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "reason"), [("nan", "NaN"), ("error", "failed to compute"), ("hang", "a step took")])
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    [("nan", "NaN"), ("error", "failed to compute"), ("logged", "command buffer"), ("hang", "a step took")],
+)
 def test_other_faults_in_a_response(
     tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, kind: str, reason: str
 ):
@@ -113,3 +118,24 @@ def test_mlx_continues_on_the_cpu(tmp_path: Path, model_store: Path, monkeypatch
         assert "MLX does not use NVIDIA GeForce RTX 4090" in card(agent)["device_faults"][0]
         meshinfer("engine", "retry", home=tmp_path / "laptop")
         wait_until(lambda: card(agent)["accelerator"] == on_gpu, PLACE_SECONDS, "MLX is back on the GPU")
+
+
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())
+def test_both_gpus_of_a_split_model_fail_on_wifi_behind_a_firewall(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
+):
+    plug_in(tmp_path, monkeypatch).write_text("nan 30")
+    with agent_group(WifiLaptops, model_store, 2) as group:
+        agents = list(group.agents.values())
+        group.machines.block_inbound("n1")
+        wait_until(
+            lambda: str(get(agents[0].url, "/topology")).count("Test GPU") == 2, PLACE_SECONDS, "both have a GPU"
+        )
+        split = {"model_id": MODEL, "engine": "llama", "layers": [f"{agent.node_id}=15" for agent in agents]}
+        placed = HTTP.post(f"{agents[0].url}/instance", json=split, timeout=PLACE_SECONDS)
+        assert placed.status_code == 201, placed.text
+        survives_a_failover(agents[0])
+        assert not any(map(offers_gpu, agents))

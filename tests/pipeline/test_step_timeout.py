@@ -82,7 +82,7 @@ def test_a_step_with_a_long_context_is_not_taken_for_a_hang():
     for _ in range(5):
         patience.observe(0, 0.5, was_idle=True, context_tokens=50)
         patience.observe(64, 2.0, was_idle=True, context_tokens=64)
-    assert patience.allowance(0, 1000) == 2.5
+    assert patience.allowance(0, 1000) == patience.allowance(0, 50)
     assert patience.allowance(0, 30_000) > 4 * 0.5 * 16
     assert patience.allowance(64, 30_000) > 4 * 2.0 * 16
     counters.begin_step(0, 30_000)

@@ -18,7 +18,7 @@ from meshinfer.engine.llama.describe import card_of
 from meshinfer.engine.llama.embedder_card import STEP_TOKENS, graph_tokens
 from meshinfer.engine.llama.ggml import new_context
 from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
-from meshinfer.engine.llama.library import decode_error, failure, lc, logged_lines
+from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
 from meshinfer.models.formats.gguf_architectures import Pooling, gguf_pooling
 from meshinfer.system.cpu import thread_count
 from meshinfer.system.memory import resident_bytes
@@ -84,3 +84,5 @@ class LlamaEmbedder:
         with logged_lines():
             if code := (lc.llama_decode if memory else lc.llama_encode)(self._context, self._batch.fields):
                 raise failure(f"llama.cpp failed to compute a batch of {self._batch.size} tokens", decode_error(code))
+            lc.llama_synchronize(self._context)
+            check_results()

@@ -24,7 +24,7 @@ from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
 from meshinfer.engine.llama.ggml import memory_at, new_context
 from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook
-from meshinfer.engine.llama.library import decode_error, failure, lc, logged_lines, start_backends
+from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
 from meshinfer.engine.llama.slices import SHORT_ROPE, Slice, TensorContent, slice_of
@@ -438,6 +438,7 @@ class RangeContext:
         if code:
             raise failure(f"llama.cpp failed to compute a batch of {size} tokens", decode_error(code))
         lc.llama_synchronize(self.context)
+        check_results()
         if self._hook:
             self._hook.check()
         if self._rope:

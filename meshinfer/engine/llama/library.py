@@ -113,6 +113,16 @@ def failure(what: str, kind: type[MeshinferError] = MeshinferError, *, do: str =
     return kind(f"{what}: {errors[0]}" if errors else what, do=do)
 
 
+def check_results() -> None:
+    """Call this after waiting for a graph. Metal only logs that one has failed, and leaves stale results.
+
+    Raises:
+        EngineFault: it has failed. OutOfMemory: for lack of memory.
+    """
+    if any("command buffer" in line for line in _log.errors):
+        raise failure("the GPU failed to compute a step", EngineFault)
+
+
 def decode_error(code: int) -> type[MeshinferError]:
     """The class of error for a code of `llama_decode`."""
     return EngineFault if code == _GRAPH_FAILED else MeshinferError

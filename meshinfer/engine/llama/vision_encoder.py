@@ -23,7 +23,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.devices import gpu_handle, model_parameters
 from meshinfer.engine.llama.layer_range import LayerRange, wait_for_tensors
-from meshinfer.engine.llama.library import failure, lc, load_mtmd, logged_lines
+from meshinfer.engine.llama.library import check_results, failure, lc, load_mtmd, logged_lines
 from meshinfer.models.formats.filenames import PROJECTOR
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.projector import Projector
@@ -92,6 +92,7 @@ class MtmdEncoder:
                         yield
                 finally:
                     running.cancel()
+                check_results()
                 if running.code:
                     raise failure(f"llama.cpp cannot encode an image of {image.width} × {image.height} pixels")
                 ctypes.memmove(rows.ctypes.data, mtmd.mtmd_get_output_embd(self._context), rows.nbytes)

@@ -3,7 +3,7 @@
 | the runner | consequence |
 |---|---|
 | was on a GPU | that GPU is no longer used |
-| had run many steps, or the machine has slept since its start | it starts again on the same GPU |
+| was on a GPU with many good steps, or has lived through a suspend | it starts again on the same GPU |
 | was on the CPU | the model is at fault, so the GPUs that failed with it are used again |
 | ran an illegal instruction in llama.cpp | that build is no longer used |
 """
@@ -30,6 +30,7 @@ class RunnerFault:
     seat: Seat
     what: str
     steps: int = 0
+    """Of all runners on its devices, since their last fault."""
     has_slept: bool = False
     """Many drivers lose a process's GPU when the machine is suspended."""
     is_illegal_instruction: bool = False

@@ -122,6 +122,10 @@ async def run_trial(device_id: str) -> str:
     Raises:
         MeshinferError: the trial says nothing about the GPU, such as while a game has all its memory.
     """
+    return await _try_once(device_id) and await _try_once(device_id)  # a suspend can make one trial fail
+
+
+async def _try_once(device_id: str) -> str:
     try:
         done = await run_engine(["trial", device_id], TRIAL_SECONDS)
     except OSError as error:

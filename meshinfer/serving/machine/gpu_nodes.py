@@ -109,7 +109,10 @@ async def take_device(
 
     async def ask_on(device: str, own: Settings) -> Facts:
         os.environ[nvidia.DEVICE_VARIABLE] = device
-        return await ask_engine(own)
+        facts = await ask_engine(own)
+        for gpu, why in failures.items():  # if no device works, the installation is at fault
+            tell(trials.record(mlx_device(gpu), why))
+        return facts
 
     def tell(failed: TrialVerdict) -> None:
         on_unused(nvidia.UnusedGpu(failed.warning.what, failed.warning.do))
@@ -119,6 +122,7 @@ async def take_device(
             tell(failed)
         return failed is not None
 
+    failures: dict[nvidia.Gpu | None, str] = {}
     trials = DeviceTrials(further.main_home if further else settings.home)
     if further is not None:
         try:
@@ -135,7 +139,7 @@ async def take_device(
         try:
             return own, await ask_on(first.gpu.uuid, own), others
         except (EngineFault, DeadlineExceeded) as error:
-            tell(trials.record(mlx_device(first.gpu), error.what))
+            failures[first.gpu] = error.what
         except MeshinferError as error:  # such as a GPU that is full, so it is tried again at the next start
             why = error.what.splitlines()[-1]  # of a traceback
             on_unused(nvidia.UnusedGpu(f"{first.gpu} is not used: {why}", "check it with nvidia-smi, then restart"))
@@ -147,9 +151,8 @@ async def take_device(
     except (EngineFault, DeadlineExceeded) as error:
         if gpu_api() != "metal":
             raise
-        facts = await ask_on(nvidia.CPU, settings)  # if this fails too, the GPU is not at fault
-        tell(trials.record(mlx_device(None), error.what))
-        return settings, facts, []
+        failures[None] = error.what
+    return settings, await ask_on(nvidia.CPU, settings), []
 
 
 def mlx_device(gpu: nvidia.Gpu | None) -> TriedDevice:

@@ -126,8 +126,8 @@ class NodeHardware:
             if device := self._failed_gpu if device_id == MLX_GPU else self.devices.tried(device_id):
                 with suppress(OSError):
                     self._trials.forget(device)
-        if fault.what == COMPUTED_NAN and fault.seat.end == fault.placement.layer_count:
-            # A last stage sees no results of a prefill, so it may have stored blocks with NaN.
+        if fault.what == COMPUTED_NAN:
+            # Padded steps and a last stage's prefill are not checked, so blocks with NaN may be stored already.
             nursery.start_soon(self._clear_cache, model_id)
 
     async def _clear_cache(self, model_id: ModelId) -> None:

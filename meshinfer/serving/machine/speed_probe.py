@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -428,8 +429,11 @@ def device_probe(
         disk = None
         if device.is_cpu and not card().disk_bytes_per_second:
             disk = store.root if await trio.Path(store.root).is_dir() else this_node.settings.home
+        question = replace(question, device_id=device.device_id, seconds=seconds, disk=disk)
+        with suppress(EngineFault):  # a suspend can cause one
+            return await ask_process(question)
         try:
-            return await ask_process(replace(question, device_id=device.device_id, seconds=seconds, disk=disk))
+            return await ask_process(question)
         except EngineFault as error:
             if not device.is_cpu:
                 on_crash(error.what)

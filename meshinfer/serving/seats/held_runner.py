@@ -85,6 +85,11 @@ class HeldRunner:
     def seat(self) -> Seat:
         return self.placement.seats[self.key.seat_index]
 
+    @property
+    def devices(self) -> tuple[str, ...]:
+        """Its engine, and its GPUs of llama.cpp."""
+        return self.placement.engine_of(self.seat), *(gpu.device_id for gpu in self.seat.offload.gpus)
+
     def hangs(self, seconds: float) -> bool:
         """Whether it has been in one step for so long, without waiting for a disk."""
         beat = self.heartbeat

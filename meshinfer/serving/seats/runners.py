@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -136,6 +137,8 @@ class SeatRunners:
         """Runners wait for this after `hold_starts`."""
         self.may_start.set()
         self._checked_at, self._overslept_seconds = math.inf, 0.0
+        self._good_steps = Counter[tuple[str, ...]]()
+        """By `HeldRunner.devices`, since their last fault."""
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -387,6 +390,7 @@ class SeatRunners:
 
     async def _heard(self, held: HeldRunner, message: RunnerMessage) -> None:
         if isinstance(message, Heartbeat):
+            self._good_steps[held.devices] += message.steps - (held.heartbeat.steps if held.heartbeat else 0)
             held.heartbeat = message
             if message.has_computed_nan:
                 self._report_fault(held, "the CPU computed NaN or infinity")
@@ -430,7 +434,7 @@ class SeatRunners:
     def _report_fault(self, held: HeldRunner, what: str) -> None:
         if not held.is_settled:
             held.is_settled = True
-            steps = held.heartbeat.steps if held.heartbeat else 0
+            steps = self._good_steps.pop(held.devices, 0)
             has_slept = self._slept_seconds() > held.slept_seconds + _SUSPEND_SECONDS
             self.on_fault(RunnerFault(held.placement, held.seat, what, steps, has_slept, what == ILLEGAL_INSTRUCTION))
 

@@ -8,6 +8,7 @@
 
 #include "ggml-backend-impl.h"
 #include "ggml-cpu.h"
+#include "ggml-impl.h"
 
 static struct ggml_backend_reg registry;
 static struct ggml_backend_device device;
@@ -24,14 +25,21 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
     if (!strcmp(fault, "abort")) GGML_ABORT("invalid device function");
     if (!strcmp(fault, "full")) GGML_ABORT("out of memory");
     if (!strcmp(fault, "error")) return GGML_STATUS_FAILED;
+    if (!strcmp(fault, "logged")) {  // as Metal does
+        GGML_LOG_ERROR("ggml_metal_synchronize: error: command buffer 0 failed with status 5\n");
+        return GGML_STATUS_SUCCESS;
+    }
     if (!strcmp(fault, "hang")) pause();
     for (int index = 0; index < ggml_graph_n_nodes(graph); index++) {
         struct ggml_tensor *node = ggml_graph_node(graph, index);
         if (!strcmp(fault, "wrong") && node->op == GGML_OP_ROPE) ((float *)node->op_params)[5] = 2;  // its base
     }
     enum ggml_status status = ggml_backend_graph_compute(backend->context, graph);
-    struct ggml_tensor *result = ggml_graph_node(graph, -1);
-    if (!strcmp(fault, "nan") && ggml_nelements(result)) *(float *)result->data = NAN;
+    for (int index = 0; index < ggml_graph_n_nodes(graph) && !strcmp(fault, "nan"); index++) {
+        struct ggml_tensor *node = ggml_graph_node(graph, index);
+        bool is_result = node->op == GGML_OP_ADD || node->flags & GGML_TENSOR_FLAG_OUTPUT;
+        if (is_result && ggml_nelements(node)) *(float *)node->data = NAN;
+    }
     return status;
 }
 

@@ -18,7 +18,7 @@ linux_only = pytest.mark.skipif(sys.platform != "linux", reason="the test's GPU 
 
 
 def plug_in(directory: Path, patch: pytest.MonkeyPatch) -> Path:
-    """Returns the file for its fault: `abort`, `error`, `full`, `hang`, `nan` or `wrong`, and the graphs that succeed first."""
+    """Returns the file for its fault, which is empty."""
     ggml, library, fault = llama_cpp_source() / "vendor/llama.cpp/ggml", directory / "faulty.so", directory / "fault"
     installed = metadata.distribution(LLAMA_PACKAGE).locate_file("llama_cpp/lib")
     options = [f"-I{ggml}/include", f"-I{ggml}/src", f"-L{installed}", "-lggml-base", "-lggml-cpu"]

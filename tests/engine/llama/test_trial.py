@@ -24,7 +24,7 @@ def fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("kind", "reason"), [("wrong 0", "differ from the CPU's"), ("nan 1", "NaN"), ("error 0", "failed to compute")]
+    ("kind", "reason"), [("wrong 0", "differ from the CPU's"), ("nan 1", "NaN"), ("logged 1", "command buffer")]
 )
 def test_a_faulty_gpu_fails(fault: Path, kind: str, reason: str):
     fault.write_text(kind)
@@ -33,7 +33,7 @@ def test_a_faulty_gpu_fails(fault: Path, kind: str, reason: str):
 
 def test_a_gpu_that_hangs_fails(fault: Path, monkeypatch: pytest.MonkeyPatch):
     fault.write_text("hang 0")
-    monkeypatch.setattr(device_trials, "TRIAL_SECONDS", 2.0)
+    monkeypatch.setattr(device_trials, "TRIAL_SECONDS", 1.0)
     assert trio.run(run_trial, GPU) == HANGS
 
 
