@@ -12,7 +12,7 @@ from meshinfer.base.errors import EngineFault
 PROMPT_TOKENS, DECODE_TOKENS = 64, 2
 """A GPU has other kernels for prefill than for decode."""
 TOLERANCE = 0.2
-"""Relative error of a token's outputs. Activations in 8 or 16 bits cause up to 0.03, and a broken kernel about 1."""
+"""Relative error of a token's outputs. Activations in 8 or 16 bits cause about 0.03, and a broken kernel about 1."""
 
 
 def compare_with_cpu(result: NDArray[Any], expected: NDArray[Any]) -> None:

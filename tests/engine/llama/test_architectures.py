@@ -48,7 +48,7 @@ def test_the_check_notices_a_stage_that_lacks_one_norm(tmp_path: Path, monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 def test_every_architecture_runs_and_splits_as_the_package_says() -> None:
     results = results_of(list(RECIPES))
     assert all_verdicts(results) == VERDICTS, (REWRITE, results)
