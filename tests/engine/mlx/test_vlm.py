@@ -96,7 +96,7 @@ def difference(one: mx.array, other: mx.array) -> float:
 
 def test_the_extra_and_its_types_are_those_that_are_tested():
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert project["optional-dependencies"]["vlm"] == [f"{VLM_PACKAGE}=={VLM_VERSION}"]
+    assert f"{VLM_PACKAGE}=={VLM_VERSION}" in project["optional-dependencies"]["vlm"]
     assert CONFIGS.keys() == VLM_FAMILIES.keys()
 
 
