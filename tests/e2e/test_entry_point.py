@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import random
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import gguf
 import pytest
-from llama_cpp import Llama
 
 from meshinfer.text.gguf.files import NEEDS_LLAMA
 from tests.e2e.command import meshinfer
@@ -23,6 +24,11 @@ from tests.engine.llama.tiny_projectors import write_vision_model
 from tests.engine.mlx.vision_models import write_model
 
 SCHEMA = {"type": "object", "properties": {"colour": {"enum": ["red"]}}, "required": ["colour"]}
+TOKENIZE = """
+import sys, llama_cpp
+print(llama_cpp.Llama(sys.argv[1], vocab_only=True, verbose=False).tokenize(sys.stdin.buffer.read(), add_bos=False))
+"""
+"""In a process of its own: beside MLX, a plain import of the binding gets MLX's `gguf_get_key`, and crashes."""
 
 
 def hide_extras(directory: Path, patch: pytest.MonkeyPatch) -> None:
@@ -77,9 +83,9 @@ def at_alpha(mesh: LocalMesh, path: str, **body: Any) -> Any:
 def test_a_node_without_llama_cpp_serves_all_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add_gguf(mesh, write_vision_model("gemma3", tmp_path / "seeing"))
     long = " ".join(map(str, random.Random(0).sample(range(10**6), 50_000))) + " a cafe\u0301 家"  # several chunks
-    vocabulary = Llama(str(tmp_path / "seeing" / "model.gguf"), vocab_only=True, verbose=False)
+    reference = [sys.executable, "-c", TOKENIZE, tmp_path / "seeing" / "model.gguf"]
     ids = post(mesh, "/tokenize", model=model, content=long)["tokens"]
-    assert ids == vocabulary.tokenize(long.encode(), add_bos=False)
+    assert ids == json.loads(subprocess.check_output(reference, input=long.encode()))
     assert post(mesh, "/detokenize", model=model, tokens=ids[-9:])["content"].endswith("e\u0301 家")
 
     asked = {"model": model, "temperature": 0, "max_tokens": 12}
