@@ -229,7 +229,7 @@ def activation_bytes(
     - the arrays of an MLP (`ModelCard.prefill_elements_per_token`). The model's last layer runs no MLP for a prompt: a stage with
       only this layer holds its input, a normalised copy, keys and values;
     - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`).
-    docs/reference/performance.md compares the whole need with the peaks of runners.
+    scripts/bench/memory.py compares the whole need with the peaks of runners.
 
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
     - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
