@@ -29,7 +29,7 @@ class NanWatch:
     """Its KV cache then spoils later steps too."""
 
     def check(self, outputs: Iterable[Tensor], inputs: Callable[[], Iterable[Tensor]] = tuple) -> None:
-        """Raises EngineFault if a GPU has produced such values."""
+        """Raises EngineFault if a GPU has computed NaN or +inf from finite inputs."""
         if self._has_received_nan or not any(map(_has_nan, outputs)):
             return
         if any(map(_has_nan, inputs())):
@@ -41,7 +41,7 @@ class NanWatch:
 
 
 def _has_nan(tensor: Tensor) -> bool:
-    """Or positive infinity. Masks and logits may contain the negative one."""
+    """Whether the tensor contains NaN or +inf. Masks and logits may contain -inf."""
     if tensor.spec.dtype == "float32":
         return not np.frombuffer(tensor.data, np.float32).max(initial=0) < np.inf
     if (infinity := _INFINITY_BITS.get(tensor.spec.dtype)) is None:

@@ -21,7 +21,7 @@ if sys.platform == "win32":
 LEAST_PERFORMANCE_CORES = 4
 """With fewer, efficiency cores compute too. Thin laptops have two fast cores beside eight others."""
 _SLOW_CAPACITY = 0.7
-"""Of the fastest core's. Performance cores differ among themselves by less."""
+"""A core with less than this share of the highest capacity is an efficiency core."""
 _DEVICES = Path("/sys/devices")
 
 
@@ -67,7 +67,7 @@ def efficiency_classes() -> Sequence[int]:
 
 
 def _numbers(path: Path) -> list[int]:
-    """Those of a file with a list such as `0-3,8`."""
+    """The numbers in a sysfs list such as `0-3,8`."""
     ranges = re.findall(r"(\d+)(?:-(\d+))?", _text(path))
     return [number for first, last in ranges for number in range(int(first), int(last or first) + 1)]
 

@@ -16,7 +16,7 @@ _DRIVER_FILES = ("usr/share/vulkan/icd.d/*", "etc/vulkan/icd.d/*", "opt/rocm*/.i
 
 
 def driver_versions(root: Path = Path("/")) -> str:
-    """A text that changes with an update of any GPU driver. Those of macOS, and parts of Linux's, come with the kernel."""
+    """A text that changes with an update of any GPU driver. It includes the kernel's version, because kernels ship drivers."""
     if sys.platform == "win32":
         from meshinfer.system.windows import host
 

@@ -72,7 +72,7 @@ class ServiceManager(ABC):
             return []
 
     def _command_in(self, content: bytes) -> list[str]:
-        raise NotImplementedError
+        raise NotImplementedError  # not abstract, so that subclasses written for 0.2.0 can still be instantiated
 
     @abstractmethod
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes: ...

@@ -1,6 +1,6 @@
 """Both ends of a text side that another node provides: the encoding of its requests and replies.
 
-They are those of `prompt_process`, compressed. Everything here blocks, so call it in a thread.
+The messages have the format of `prompt_process`, with zlib compression. Everything here blocks, so call it in a thread.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ import logging
 import queue
 import threading
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -99,11 +100,12 @@ def result_of(outcome: str, value: Any) -> Any:
     raise reported_error(value) or RuntimeError(value)
 
 
-class DelegatedText(TextSide):
+class DelegatedText(TextSide, ABC):
     """A text side that detokenizes here, and has its prompts tokenized elsewhere."""
 
+    @abstractmethod
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        raise NotImplementedError
+        """Call a method of the other side, and return its result."""
 
     def _adopt(self, facts: dict[str, Any]) -> None:
         """Take over the `plain_facts` of the other side."""

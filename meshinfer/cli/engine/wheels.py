@@ -48,7 +48,7 @@ from meshinfer.system.llama_builds import (
     cmake_options,
     missing_tool,
 )
-from meshinfer.system.processes import run_tool, start_child, wait_watched, without_secrets
+from meshinfer.system.processes import last_line, run_tool, start_child, wait_watched, without_secrets
 from meshinfer.topology.devices import Device
 from meshinfer.wire.found_devices import FoundDevice
 
@@ -297,7 +297,7 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
 
 
 def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
-    """One that works is enough: an agent leaves out the others."""
+    """One working GPU is enough, because an agent leaves out the others."""
     failures: list[str] = []
     for gpu in gpus:
         try:
@@ -310,11 +310,11 @@ def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
     raise MeshinferError("; ".join(failures) or "it finds no GPU")
 
 
-def _job(environment: dict[str, str], *arguments: str) -> str:
+def _job(environment: dict[str, str], *arguments: str) -> bytes:
     try:
         done = run_tool(engine_command(*arguments), TRIAL_SECONDS, env=environment)
     except TimeoutError as error:
         raise MeshinferError(HANGS) from error
     if done.returncode:
         raise job_error(done)
-    return done.stdout.strip().rpartition("\n")[2]
+    return last_line(done.stdout.encode())

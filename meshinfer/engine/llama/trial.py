@@ -23,7 +23,7 @@ _SHAPE, _LAYERS = LayerShape(256, 512, heads=4, kv_heads=2), 2
 
 
 def try_device(device_id: str) -> None:
-    """Raises EngineFault if the device computes wrong results. Those of the CPU itself only have to be finite."""
+    """Raises EngineFault if the device computes wrong results. The CPU passes if its logits are finite."""
     for kind in ("q4_k", "float16"):
         with temporary_directory("meshinfer-trial-") as directory:
             model = replace(transformer(_SHAPE, _LAYERS, TYPES[kind]), is_centred=True)

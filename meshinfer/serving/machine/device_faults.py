@@ -30,7 +30,7 @@ class RunnerFault:
     seat: Seat
     what: str
     steps: int = 0
-    """Of all runners on its devices, since their last fault."""
+    """The steps that its devices have computed since their last fault."""
     has_slept: bool = False
     """Many drivers lose a process's GPU when the machine is suspended."""
     is_illegal_instruction: bool = False

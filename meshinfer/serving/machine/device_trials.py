@@ -84,7 +84,7 @@ class DeviceTrials:
         return found if (found := self.verdict(device)) and found.failure else None
 
     def all(self) -> list[TrialVerdict]:
-        """Also those of builds that are no longer installed."""
+        """The verdicts for the current drivers, with any build."""
         return [*filter(None, map(self._read, sorted(self._directory.glob("*.json")))), *self._unsaved.values()]
 
     def record(self, device: TriedDevice, failure: str = "") -> TrialVerdict:

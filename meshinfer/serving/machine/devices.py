@@ -139,9 +139,9 @@ class NodeDevices:
         self._settings, self._ports = settings, ports
         self._build = ""
         self._chosen: tuple[Device, ...] = ()
-        """Those that the node would offer if all worked."""
+        """The devices that the node would offer if all worked."""
         self._working: dict[str, trio.CancelScope] = {}
-        """Each with the scope of its speed probe."""
+        """The cancel scope of each working device's speed probe."""
         self._warnings: dict[str, MeshinferError] = {}
         """Why devices do not work. The empty id stands for the list itself."""
         self._mlx_warnings: list[MeshinferError] = []

@@ -12,7 +12,7 @@ from scripts.bench.assets import llama_cpp_source
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(sys.platform != "linux", reason="LD_PRELOAD"),
+    pytest.mark.skipif(sys.platform != "linux", reason="it counts threads with LD_PRELOAD, which needs Linux"),
 ]
 
 COUNTER = """
