@@ -35,6 +35,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
+from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
@@ -111,6 +112,7 @@ class FakeBackend:
         self.pulls = Pulls(self._get)
         """Its `run` has to run for pulls."""
         self.cache = FakeCaches(self, directory)
+        self.registry = ModelRegistry()
 
     # --- state of the mesh ----------------------------------------------------------------------
 

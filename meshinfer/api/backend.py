@@ -16,6 +16,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
+from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
@@ -163,6 +164,11 @@ class Backend(Protocol):
 
     @property
     def cache(self) -> MeshCaches: ...
+
+    @property
+    def registry(self) -> ModelRegistry:
+        """The names, settings and deletions of the mesh's models."""
+        ...
 
     async def cancel_pull(self, model_id: ModelId, node_id: NodeId) -> bool:
         """End the pull of a model on any node. False if its agent runs none."""

@@ -20,6 +20,7 @@ from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
+from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.placement.losses import losses_after, losses_now
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
@@ -54,6 +55,7 @@ class ServingBackend:
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
         self.pulls = pulls or Pulls(self._copy)
+        self.registry = serving.registry or ModelRegistry()
 
     @property
     def node_id(self) -> NodeId:

@@ -13,6 +13,7 @@ from meshinfer.serving.caches.seat_blocks import SeatBlocks
 from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.registry import ReplicatedRegistry
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
@@ -41,6 +42,7 @@ class Serving(NamedTuple):
     cache: CacheControl | None = None
     cache_sync: CacheSync | None = None
     block_waits: BlockWaits | None = None
+    registry: ReplicatedRegistry | None = None
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -53,7 +55,8 @@ class Serving(NamedTuple):
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels, waits), Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
-        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync, block_waits=waits)
+        registry = ReplicatedRegistry(this_node)
+        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
@@ -118,6 +121,8 @@ class Serving(NamedTuple):
                 nursery.start_soon(self.demand.run, name="demand")
             if self.cache is not None:
                 nursery.start_soon(self.cache.run, name="cache rules")
+            if self.registry is not None:
+                nursery.start_soon(self.registry.run, name="model records")
             if self.cache_sync is not None:
                 nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")

@@ -294,6 +294,8 @@ class NodeCard:
         default=(), kw_only=True
     )
     """For each device that is not used because it has failed: what happened, and what to do."""
+    model_records: ShortText | None = field(default=None, kw_only=True)
+    """A digest of its names of models (`wire.model_records`); empty if it has none. None for earlier releases."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

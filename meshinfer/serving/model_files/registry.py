@@ -1,0 +1,186 @@
+"""Keeps the records of `wire.model_records` equal on all nodes, without a leader.
+
+A system prompt is too large for gossip. So a card has only a digest of its node's records, and a node that sees an unknown
+digest fetches what it lacks. Merging is commutative, so nodes converge after any restart or partition.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.base.ids import ModelId, NodeId, digest_hex
+from meshinfer.base.units import format_bytes
+from meshinfer.models.record_files import DIRECTORY, read_records, stamped, write_records
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.model_records import (
+    DELETION,
+    MAX_KNOWN_RECORDS,
+    MAX_RECORD_JSON_BYTES,
+    OWN,
+    RECORDS,
+    ModelRecord,
+    RecordsReply,
+    RecordsRequest,
+)
+
+log = logging.getLogger(__name__)
+
+AGREE_SECONDS = 3.0
+"""How long a change waits until the other nodes have it. Raising it keeps the user waiting for a laptop that fell asleep."""
+RETRY_SECONDS = 2.0
+
+
+class ModelRegistry:
+    """The records of one node, in memory."""
+
+    def __init__(self, records: Iterable[ModelRecord] = ()) -> None:
+        self._by_slot = {each.slot: each for each in records}
+
+    @property
+    def records(self) -> tuple[ModelRecord, ...]:
+        return tuple(self._by_slot.values())
+
+    @property
+    def deletions(self) -> Mapping[ModelId, int]:
+        """The time of each model's latest deletion."""
+        return {ModelId(each.key): each.at_ms for each in self._by_slot.values() if each.kind == DELETION}
+
+    async def note_deletion(self, model_id: ModelId, at_ms: int) -> None:
+        await self._merge([ModelRecord(DELETION, model_id, model_id, at_ms)])
+
+    async def put(self, records: Collection[ModelRecord]) -> None:
+        """Replace the records with these kinds and keys.
+
+        Raises:
+            BadInput: one is too large. Refused: an own model cannot be stored.
+        """
+        new = stamped(records, self.records)
+        for record in new:
+            if (size_bytes := len(record.to_json())) > MAX_RECORD_JSON_BYTES:
+                raise BadInput(
+                    f"the settings of {record.key} take {format_bytes(size_bytes)}",
+                    expected=f"at most {format_bytes(MAX_RECORD_JSON_BYTES)}",
+                )
+        await self._merge(new, must_persist=any(each.kind == OWN and each.model_id for each in new))
+
+    async def reread(self) -> None:
+        """Adopt the records that commands have written to the home."""
+
+    async def _merge(self, records: Iterable[ModelRecord], *, must_persist: bool = False) -> None:
+        del must_persist
+        self._by_slot |= self._newer(records)
+
+    def _newer(self, records: Iterable[ModelRecord]) -> dict[tuple[str, str], ModelRecord]:
+        return {each.slot: each for each in records if each.replaces(self._by_slot.get(each.slot))}
+
+
+class ReplicatedRegistry(ModelRegistry):
+    """The records of an agent, in its home and on all other nodes. Each change is also a change of its card."""
+
+    def __init__(self, this_node: ThisNode) -> None:
+        self._this_node, self._home = this_node, this_node.settings.home
+        self._read_at_ns = self._written_at_ns()
+        super().__init__(read_records(self._home))
+        self._changing = trio.Lock()
+        self._by_digest: dict[str, ModelRecord] = {}
+        self._digest = ""
+        self._announce()
+        this_node.transport.serve(RECORDS, self._on_request)
+
+    async def run(self) -> None:
+        """Fetch the records of nodes with another digest, until cancelled."""
+        watch = self._this_node.mesh.changes()
+        merged = set[str]()
+
+        async def fetch(node: NodeId, digest: str) -> None:
+            with suppress(MeshinferError):
+                await self._fetch(node)
+                merged.add(digest)
+
+        while True:
+            others = self._differing()
+            merged.intersection_update(others.values())
+            wanted = {node: digest for node, digest in others.items() if digest and digest not in merged}
+            async with trio.open_nursery() as nursery:
+                for node, digest in wanted.items():
+                    nursery.start_soon(fetch, node, digest)
+            with trio.move_on_after(math.inf if merged.issuperset(wanted.values()) else RETRY_SECONDS):
+                await watch.changed()
+
+    async def put(self, records: Collection[ModelRecord]) -> None:
+        """Also waits for the other nodes, so that a client's next request may go to any of them."""
+        await super().put(records)
+        watch = self._this_node.mesh.changes()
+        with trio.move_on_after(AGREE_SECONDS):
+            while records and self._differing():
+                await watch.changed()
+
+    async def reread(self) -> None:
+        if (written_at_ns := self._written_at_ns()) != self._read_at_ns:
+            await self._merge(await self._this_node.in_thread(partial(read_records, self._home)))
+            self._read_at_ns = written_at_ns
+
+    def _written_at_ns(self) -> int:
+        with suppress(OSError):
+            return (self._home / DIRECTORY).stat().st_mtime_ns
+        return 0
+
+    def _differing(self) -> dict[NodeId, str]:
+        return {
+            card.node_id: card.model_records
+            for card in self._this_node.mesh.topology().nodes
+            if card.node_id != self._this_node.node_id
+            and card.model_records is not None
+            and card.model_records != self._digest
+        }
+
+    async def _merge(self, records: Iterable[ModelRecord], *, must_persist: bool = False) -> None:
+        with trio.CancelScope(shield=True):  # disk and memory must not differ
+            async with self._changing:
+                if not (new := self._newer(records)):
+                    return
+                try:
+                    await self._this_node.in_thread(partial(write_records, self._home, new.values()))
+                except OSError as error:
+                    what = f"{self._home / DIRECTORY} cannot be written: {error.strerror}"
+                    if must_persist:
+                        raise Refused(what, do="free some disk space, or use another laptop") from error
+                    log.warning("%s", what)  # a full disk must not prevent a deletion
+                self._by_slot |= new
+                self._announce()
+
+    def _announce(self) -> None:
+        self._by_digest = {each.digest: each for each in self.records}
+        digests = "".join(sorted(self._by_digest))
+        self._digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
+        self._this_node.announce(model_records=self._digest)
+
+    async def _fetch(self, node: NodeId) -> None:
+        after, timeout_seconds = "", self._this_node.settings.call_timeout_seconds
+        while True:
+            request = encode(RecordsRequest(tuple(self._by_digest)[:MAX_KNOWN_RECORDS], after))
+            reply = decode(RecordsReply, await self._this_node.mesh.call(node, RECORDS, request, timeout_seconds))
+            await self._merge(reply.records)
+            if reply.continues_after <= after:
+                return
+            after = reply.continues_after
+
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        request = decode(RecordsRequest, payload)
+        records: list[ModelRecord] = []
+        size_bytes = 0
+        for digest in sorted(each for each in self._by_digest.keys() - set(request.known) if each > request.after):
+            size_bytes += len(encode(self._by_digest[digest]))
+            if records and size_bytes > MAX_RECORD_JSON_BYTES:
+                return encode(RecordsReply(tuple(records), records[-1].digest))
+            records.append(self._by_digest[digest])
+        return encode(RecordsReply(tuple(records)))

@@ -1,0 +1,95 @@
+"""What users have decided about models, for the whole mesh: names, settings and deletions. Pure.
+
+    kind       key          meaning
+    ─────────  ───────────  ───────────────────────────────────────────────────────────────────────
+    own        a name       made by `create` or `cp`: `settings` on the weights `model_id`
+    pulled     a name       `model_id` was pulled under this name
+    unlisted   a model id   it was deleted, but own models still need its weights
+    deletion   a model id   automatic copies from before `at_ms` are to be deleted
+
+Of two records with the same kind and key, the later one wins. A record without a `model_id` is a tombstone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+import msgspec
+
+from meshinfer.base.bounds import between, sized
+from meshinfer.base.ids import digest_hex
+from meshinfer.base.wire_ids import OptionalModelId
+
+RECORDS = "model-records/1"
+OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
+
+MAX_RECORD_JSON_BYTES = 240 * 1024
+"""A record must fit in one control message."""
+MAX_KNOWN_RECORDS = 1024
+"""A node that has more receives some of them again."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSettings:
+    """A model's defaults, as in a Modelfile."""
+
+    system: str = ""
+    parameters: dict[str, Any] = field(default_factory=dict[str, Any], hash=False)
+    """By the names of Ollama's options, and `think`."""
+    messages: tuple[tuple[str, str], ...] = ()
+    """Role and content of the messages that precede every conversation."""
+    license: str = ""
+
+    def over(self, base: ModelSettings) -> ModelSettings:
+        """These settings, with those of `base` where they have none."""
+        return ModelSettings(
+            self.system or base.system,
+            base.parameters | self.parameters,
+            self.messages or base.messages,
+            self.license or base.license,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRecord:
+    """One decision. Kinds of later releases are stored and passed on."""
+
+    kind: Annotated[str, sized(1, 32)]
+    key: Annotated[str, sized(1, 256)]
+    model_id: OptionalModelId = ""
+    at_ms: Annotated[int, between(0, 2**53)] = 0
+    """Unix time, or more if the record that it replaces has a later one."""
+    settings: ModelSettings = field(default_factory=ModelSettings)
+
+    @property
+    def slot(self) -> tuple[str, str]:
+        """Names are compared without case, as in Ollama."""
+        return self.kind, self.key.casefold() if self.kind in {OWN, PULLED} else self.key
+
+    @property
+    def digest(self) -> str:
+        return digest_hex(self.to_json(), length_bytes=8)
+
+    def to_json(self) -> bytes:
+        return msgspec.json.encode(self, order="deterministic")
+
+    def replaces(self, other: ModelRecord | None) -> bool:
+        return other is None or (self.at_ms, self.digest) > (other.at_ms, other.digest)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordsRequest:
+    """Asks for the records whose digests are greater than `after` and not `known`."""
+
+    known: Annotated[tuple[str, ...], sized(0, MAX_KNOWN_RECORDS)]
+    after: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordsReply:
+    """As many records as fit, in the order of their digests."""
+
+    records: tuple[ModelRecord, ...]
+    continues_after: str = ""
+    """Empty if these are the last ones."""
