@@ -245,6 +245,8 @@ class RequestFacts:
     """`Settings.api_heartbeat_as_delta`."""
     model: str = ""
     """The name of the model as the client wrote it. The body has the id if the name was resolved against this mesh's models."""
+    own_name: str = ""
+    """`model` if that is an own model. Responses then have it in place of the id of its weights."""
 
 
 Adapter = Callable[[Mapping[str, Any], RequestFacts], tuple[GenerationInput, Dialect]]

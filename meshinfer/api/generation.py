@@ -11,10 +11,11 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 import trio
 
@@ -28,6 +29,7 @@ from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
 from meshinfer.api.images.parts import sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
+from meshinfer.api.model_defaults import stored_settings, with_defaults
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.truncation import prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
@@ -42,6 +44,7 @@ from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.wire.images import Image
+from meshinfer.wire.model_records import ModelSettings
 from meshinfer.wire.records import DraftCounts, Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, Waiting
 
@@ -99,8 +102,12 @@ class Generation:
         """See `GenerateRequest.client`."""
         self.stores_cache = True
         """See `GenerateRequest.stores_cache`."""
+        self.own_settings = ModelSettings()
+        """Those of the own model that the request names."""
+        self.given: Mapping[str, Any] = ask.sampling
+        """The parameters that the request sets itself (`model_defaults`)."""
         self._backend, self._library, self._metrics = backend, library, metrics
-        self._settings = replace(settings, context_tokens=max(settings.context_tokens, ask.context_tokens or 0))
+        self._settings = settings
         self._random_bits = random_bits
         self._images = images or ImageReader()
         self._prompt_tokens = 0
@@ -183,8 +190,13 @@ class Generation:
             zip(images, await self._backend.image_layouts(card.model_id, self._workload(card), sizes), strict=True)
         )
 
+    @property
+    def _reserved_tokens(self) -> int:
+        return max(self._settings.context_tokens, self.ask.context_tokens or 0)
+
     def _workload(self, card: ModelCard) -> Workload:
-        return Workload(context_tokens=usual_context(card, self._settings), concurrency=self._settings.concurrency)
+        context_tokens = min(self._reserved_tokens, context_limit(card))
+        return Workload(context_tokens=context_tokens, concurrency=self._settings.concurrency)
 
     async def _prepare_in_time(self, images: LaidOutImages) -> PreparedSessions:
         seconds = self._settings.request_stall_seconds
@@ -197,11 +209,14 @@ class Generation:
         card = await self._backend.model_card(ask.model_id)
         if not ask.unload:  # `ollama stop` asks for it in this way
             require_language_model(card)
-        model = await self._library.get(await self._backend.text_directory(ask.model_id))
+        directory = await self._backend.text_directory(ask.model_id)
+        model = await self._library.get(directory)
+        own = self.own_settings.over(await trio.to_thread.run_sync(stored_settings, directory, abandon_on_cancel=True))
+        ask = self.ask = with_defaults(ask, own, self.given, model.usual_sampling)
         seed = self._random_bits(63) if ask.seed is None else ask.seed
         usable = await self._backend.usable_context(ask.model_id)
         # Without `num_ctx`, the context follows the conversation.
-        window = self._settings.context_tokens if ask.context_tokens else usable
+        window = self._reserved_tokens if ask.context_tokens else usable
         budget = prompt_budget(usable, window, ask.max_new_tokens) if ask.truncates else None
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
@@ -227,7 +242,8 @@ class Generation:
                 expected=f"at most {usable} tokens in total",
                 do=f"request fewer tokens{_more_context(card, longest + exact_output - 1)}",
             )
-        self._dropped_messages = prompts[0].dropped_messages
+        examples = sum(role != "system" for role, _ in own.messages)  # they go first, and the client has not sent them
+        self._dropped_messages = max(0, prompts[0].dropped_messages - examples)
         workload, files = self._workload(card), {image.digest: image for image, _ in images}
         for token_id, _ in ask.sampling.get("logit_bias", ()):
             if token_id >= card.vocab_size:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 
@@ -15,17 +16,21 @@ from starlette.routing import Route
 
 from meshinfer.api.admin.bench import adapt_bench
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
-from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.images.reader import ImageReader
-from meshinfer.api.model_names import with_mesh_name
+from meshinfer.api.model_defaults import given_parameters
+from meshinfer.api.model_lookup import known_model, taken
+from meshinfer.api.model_names import (
+    MeantModel,
+    plain_name,
+)
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion
@@ -33,8 +38,10 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenize import TokenisingApi
+from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import SessionId
 from meshinfer.config import Settings
+from meshinfer.models.catalogue import parse_model_name
 from meshinfer.text.library import TextLibrary
 
 SHORT_BYTES = 8192
@@ -93,22 +100,25 @@ class InferenceApi:
         @wraps(adapt, assigned=("__doc__",))
         async def respond(request: Request) -> GenerationResponse:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
-            await take_found_model(self._backend, given.get("model"))
-            held = nameable_models(self._backend)
-            body = with_mesh_name(given, lambda: held)
-            request_id = request.state.request_id
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects it
-            facts = RequestFacts(request_id, int(time.time()), self._settings.api_heartbeat_as_delta, name)
+            meant = await known_model(self._backend, name)
+            body = {**given, "model": _for_adapter(name, meant)} if meant else given
+            request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
+            facts = RequestFacts(request_id, int(time.time()), as_delta, name, name if meant and meant.own else "")
             if is_whole and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
                 ask, dialect = adapt(body, facts)
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
                 ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
-            if body.get("model") in held:  # the adapter takes an id that equals an alias for the catalogue's model
-                ask = replace(ask, model_id=body["model"])
+            if meant:
+                ask = replace(ask, model_id=(await taken(self._backend, meant)).model_id)
             generation = Generation(
                 ask, request_id, self._backend, self._library, self._settings, self._metrics, images=self._images
             )
+            generation.given = given_parameters(given)
+            if meant:
+                generation.own_settings = meant.settings
+                self._backend.registry.last_used[meant.model_id] = plain_name(name)
             generation.stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
@@ -137,3 +147,11 @@ class InferenceApi:
                 do="send this to the node that received the request; complete responses cannot be cancelled",
             )
         return JSONResponse({"id": named, "cancelled": True})
+
+
+def _for_adapter(name: str, meant: MeantModel) -> str:
+    """Adapters know only the names of the catalogue and the hub, and repeat them in the response."""
+    with suppress(BadInput):
+        if parse_model_name(name) == meant.model_id:
+            return name
+    return meant.model_id

@@ -1,28 +1,182 @@
-"""Resolves the model name from a client or a command to a model of this mesh. Pure.
+"""Resolves the model name from a client or a command, and says under which names a model is listed. Pure.
 
-People write `gpt2` for `openai-community/gpt2`. Ollama's clients write `llama3.2:1b`, and add `:latest` to names without a tag,
-also when they use OpenAI's protocol. Commands also accept any unambiguous part of a name. HTTP clients do not: their
-default model must not select another one by accident.
+A name means the first of these. Case and a final `:latest` do not count.
+
+1. an own model, made by `create` or `cp`;
+2. a model of the mesh with this id, address or alias;
+3. a model of the mesh that was pulled under this name;
+4. a model with exactly this name in another program's store;
+5. a model that it describes: `gpt2` for `openai-community/gpt2`, `llama3.2:1b` for `owner/Llama-3.2-1B-Instruct-4bit`.
+   Not if the name has had a model of its own, which may be deleted or away.
+
+Commands then accept any unambiguous part of a name (`cli/model_choice.py`). HTTP clients do not: their default model must
+not select another one by accident.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from meshinfer.base.errors import BadInput, UnknownModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import NAMED_MODELS, held_named, parse_model_name
 from meshinfer.models.ollama_names import LATEST, ollama_id
+from meshinfer.models.sources.other_stores import FoundModel
+from meshinfer.wire.model_records import DELETION, OWN, PULLED, UNLISTED, ModelRecord, ModelSettings
+
+MAX_NAME_CHARACTERS = 256
 
 _SEPARATORS = re.compile(r"[-_:\s]")
+_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*){0,2}(:\w[\w.-]*)?", re.ASCII)
+_OLLAMA_TAG = re.compile(r"[^/]+:(?!(mlx|gguf)$)[^/:]+", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class MeantModel:
+    """What a name means."""
+
+    model_id: ModelId
+    """The weights."""
+    own: ModelRecord | None = None
+    found: FoundModel | None = None
+    """Set if only another program holds the weights."""
+
+    @property
+    def name(self) -> str:
+        """A name that means the same on every node."""
+        return self.own.key if self.own else self.model_id
+
+    @property
+    def settings(self) -> ModelSettings:
+        return self.own.settings if self.own else ModelSettings()
+
+    def digest(self, of_weights: str) -> str:
+        """As in Ollama, a copy has the digest of its original, and other settings give another one."""
+        if self.settings == ModelSettings():
+            return of_weights
+        return digest_hex(of_weights.encode(), msgspec.json.encode(self.settings, order="sorted"), length_bytes=32)
+
+
+class ModelNames:
+    """The names of the `held` models."""
+
+    def __init__(self, held: Iterable[str], records: Iterable[ModelRecord] = ()) -> None:
+        self.held = [ModelId(each) for each in dict.fromkeys(held)]
+        self.records = sorted(records, key=lambda each: each.slot)
+        self._by_slot = {each.slot: each for each in self.records}
+
+    def exact(self, name: str) -> MeantModel | None:
+        """Rules 1 to 3, which need no search of other programs' stores."""
+        plain = plain_name(name)
+        if own := self._live(OWN, plain):
+            return MeantModel(ModelId(own.model_id), own)
+        with suppress(BadInput):
+            if not _OLLAMA_TAG.fullmatch(plain) and (model_id := parse_model_name(plain, self.held)) in self.held:
+                return self._with_id(model_id)
+        pulled = self._live(PULLED, plain)
+        return self._with_id(pulled.model_id) if pulled and pulled.model_id in self.held else None
+
+    def resolve(self, name: str, found: FoundModel | None = None) -> MeantModel | None:
+        """All rules. `found` is the result of `find_model(name)`.
+
+        Raises:
+            UnknownModel: it describes several models.
+        """
+        if meant := self.exact(name):
+            return meant
+        plain = plain_name(name)
+        is_found = found and plain.casefold() in {plain_name(found.name).casefold(), found.model_id.casefold()}
+        if not is_found and (described := self._described(plain)):
+            return self._with_id(described)
+        if found is None:
+            return None
+        return self._with_id(found.model_id) if found.model_id in self.held else MeantModel(found.model_id, None, found)
+
+    def own_models(self, model_id: str = "") -> list[ModelRecord]:
+        """The own models on these weights, or all."""
+        return self._all(OWN, model_id)
+
+    def is_unlisted(self, model_id: str) -> bool:
+        """Whether the model was deleted, and its weights stay only for own models."""
+        return bool(self._live(UNLISTED, model_id) and self.own_models(model_id))
+
+    def listed(self, model_id: ModelId) -> dict[str, MeantModel]:
+        """The names of these weights in lists: as they were pulled, or else their id; then those of own models."""
+        pulled = [each.key for each in self._all(PULLED, model_id)]
+        names = [name for name in pulled if (meant := self.exact(name)) and meant.model_id == model_id] or [model_id]
+        shown = {name: self._with_id(model_id) for name in names if not self._live(OWN, name)}
+        own = {each.key: MeantModel(model_id, each) for each in self.own_models(model_id)}
+        return own if self.is_unlisted(model_id) else shown | own
+
+    def after_pull(self, name: str, model_id: ModelId) -> list[ModelRecord]:
+        """The records to add when `name` has been pulled as `model_id`. `held` are the models from before."""
+        plain = plain_name(name)
+        if self._live(OWN, plain):
+            return []
+        earlier = self._all(PULLED, model_id)
+        deletion, unlisted = self._live(DELETION, model_id), self._live(UNLISTED, model_id)
+        gone_at_ms = unlisted.at_ms if unlisted else deletion.at_ms if deletion and model_id not in self.held else 0
+        wanted = [ModelRecord(PULLED, each.key) for each in earlier if each.at_ms <= gone_at_ms]
+        if unlisted:
+            wanted.append(ModelRecord(UNLISTED, model_id))
+        if is_valid_name(plain) and (plain != model_id or earlier):
+            wanted.append(ModelRecord(PULLED, plain, model_id))
+            if model_id in self.held and not (earlier or unlisted):  # clients already use its id
+                wanted.append(ModelRecord(PULLED, model_id, model_id))
+        by_slot, present = {each.slot: each for each in wanted}, {each.slot: each.model_id for each in self.records}
+        return [each for slot, each in by_slot.items() if present.get(slot) != each.model_id]
+
+    def _described(self, plain: str) -> str | None:
+        is_taken = any(ModelRecord(kind, plain).slot in self._by_slot for kind in (OWN, PULLED))
+        if (of_ollama := ollama_id(plain)) in self.held:
+            return of_ollama
+        try:
+            model_id = parse_model_name(plain if is_taken else mesh_name(plain, self.held), self.held)
+        except BadInput:
+            return None
+        return model_id if model_id in self.held else None
+
+    def _with_id(self, model_id: str) -> MeantModel:
+        """An own model that has the id of its weights as its name gives its settings to all their names."""
+        own = self._live(OWN, model_id)
+        return MeantModel(ModelId(model_id), own if own and own.model_id == model_id else None)
+
+    def _live(self, kind: str, key: str) -> ModelRecord | None:
+        record = self._by_slot.get(ModelRecord(kind, key).slot)
+        return record if record and record.model_id else None
+
+    def _all(self, kind: str, model_id: str) -> list[ModelRecord]:
+        return [
+            each for each in self.records if each.kind == kind and each.model_id and model_id in {"", each.model_id}
+        ]
+
+
+def plain_name(name: str) -> str:
+    """`name` without the parts that Ollama's clients add to it."""
+    return re.sub(rf"(?i)^registry\.ollama\.ai/(library/)?|{LATEST}$", "", name.strip())
+
+
+def tagged_name(name: str) -> str:
+    """Ollama's clients look for names with a tag."""
+    return name if ":" in name else f"{name}{LATEST}"
+
+
+def is_valid_name(plain: str) -> bool:
+    """Whether a model can be listed under this name, and commands do not take it for a path."""
+    fits = len(tagged_name(plain)) <= MAX_NAME_CHARACTERS
+    return fits and bool(_NAME.fullmatch(plain)) and ".." not in plain and not plain.casefold().endswith(".gguf")
 
 
 def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:
     """`body`, with its `model` replaced by an id if the name can only be resolved against this mesh's models."""
     name = body.get("model")
-    if not isinstance(name, str) or len(name) > 256:
+    if not isinstance(name, str) or len(name) > MAX_NAME_CHARACTERS:
         return body
     return {**body, "model": mesh_name(name, held())}
 

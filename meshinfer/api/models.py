@@ -15,7 +15,9 @@ from starlette.responses import JSONResponse, Response
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry, nameable_models
 from meshinfer.api.embeddings.tasks import card_capabilities
-from meshinfer.api.request_fields import model_id_of
+from meshinfer.api.model_defaults import stored_settings
+from meshinfer.api.model_lookup import look_up, names_in
+from meshinfer.api.model_names import ModelNames
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
@@ -48,6 +50,11 @@ async def facts_in_time(
     return found
 
 
+def list_rank(capabilities: Sequence[str]) -> int:
+    """Clients start with the first model of a list. So chat models come first, and known embedders last."""
+    return 0 if "completion" in capabilities else 2 if capabilities else 1
+
+
 @dataclass(frozen=True, slots=True)
 class _Facts:
     """What follows from a model's card. Empty if that did not arrive in time."""
@@ -68,25 +75,34 @@ class ModelsApi(Endpoints):
     async def _list(self, request: Request) -> Response:
         """The models of the mesh, for clients of OpenAI and Anthropic."""
         del request
-        held = self._backend.models()
+        held, names = self._backend.models(), names_in(self._backend)
         facts = await self._facts(held)
-        return await json_made_in_thread(lambda: self._page(held, facts))
+        return await json_made_in_thread(lambda: self._page(held, facts, names))
 
     @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
-        held = self._backend.models()
-        model_id = model_id_of(request.path_params["model_id"], [entry.model_id for entry in held])
-        for entry in held:
-            if entry.model_id == model_id:
-                return JSONResponse(self._public(entry, (await self._facts([entry]))[model_id]))
-        raise not_in_mesh(model_id, (entry.model_id for entry in held))
+        name = request.path_params["model_id"]
+        meant, held = await look_up(self._backend, name), self._backend.models()
+        entry = next((each for each in held if each.model_id == meant.model_id), None)
+        if entry is None:
+            raise not_in_mesh(meant.model_id, (each.model_id for each in held))
+        is_listed = name in names_in(self._backend).listed(entry.model_id)
+        model = self._public(name if is_listed else meant.name, entry, (await self._facts([entry]))[entry.model_id])
+        stored = await facts_in_time(self._stored_parameters, [entry.model_id])
+        if parameters := stored.get(entry.model_id, {}) | meant.settings.parameters:
+            model["meshinfer"]["parameters"] = parameters
+        return JSONResponse(model)
+
+    async def _stored_parameters(self, model_id: ModelId) -> dict[str, Any]:
+        return (await trio.to_thread.run_sync(stored_settings, await self._backend.text_directory(model_id))).parameters
 
     @route("GET", "/models", answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:
         """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
         del request
-        held = self._backend.models()
+        await self._backend.registry.reread()  # `meshinfer pull` asks for this list after it has written a name
+        held, names = self._backend.models(), names_in(self._backend)
         facts = await self._facts(held)
         away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
         transfers = [
@@ -97,11 +113,15 @@ class ModelsApi(Endpoints):
         return await json_made_in_thread(
             lambda: {
                 "models": [_listed(entry, facts[entry.model_id]) for entry in held],
+                "names": [
+                    {"kind": each.kind, "key": each.key, "model_id": each.model_id, "at_ms": each.at_ms}
+                    for each in names.records
+                ],
                 "transfers": transfers,
                 **({"away": away} if away else {}),
                 "known": [asdict(model) for model in KNOWN],
                 # OpenAI's list is for clients with a base URL that lacks the `/v1`.
-                **self._page(held, facts),
+                **self._page(held, facts, names),
             }
         )
 
@@ -113,22 +133,27 @@ class ModelsApi(Endpoints):
         model_ids = [entry.model_id for entry in held]
         return dict.fromkeys(model_ids, _Facts()) | await facts_in_time(get, model_ids)
 
-    def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts]) -> dict[str, Any]:
-        ids = [entry.model_id for entry in held]
-        ends = {"first_id": ids[0], "last_id": ids[-1]} if ids else {"first_id": None, "last_id": None}
-        data = [self._public(entry, facts[entry.model_id]) for entry in held]
+    def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts], names: ModelNames) -> dict[str, Any]:
+        by_name: dict[str, dict[str, Any]] = {}
+        for entry in sorted(held, key=lambda each: list_rank(facts[each.model_id].capabilities)):
+            ids = [] if names.is_unlisted(entry.model_id) else [entry.model_id]  # released programs look for the id
+            for name in (*names.listed(entry.model_id), *ids):
+                by_name[name] = self._public(name, entry, facts[entry.model_id])
+        data = list(by_name.values())
+        ends = {"first_id": next(iter(by_name), None), "last_id": next(reversed(by_name), None)}
         return {"object": "list", "data": data, "has_more": False, **ends}
 
-    def _public(self, entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
+    def _public(self, name: str, entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
         # Clients keep or ignore unknown fields, so the fields of both protocols can stand side by side.
         about = {key: value for key, value in entry_to_json(entry).items() if key != "model_id"}
         return {
-            "id": entry.model_id,
+            "id": name,
+            "root": entry.model_id,
             "object": "model",
             "created": self._started,
             "owned_by": "meshinfer",
             "type": "model",
-            "display_name": entry.model_id,
+            "display_name": name,
             "created_at": datetime.fromtimestamp(self._started, UTC).isoformat(),
             "lifecycle": "active",
             **(dict.fromkeys(_CONTEXT_FIELDS, facts.context_tokens) if facts.context_tokens is not None else {}),

@@ -14,7 +14,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.large_json import parse_in_steps
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput, UnknownModel
-from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.ids import ModelId, NodeId, nodes_named
 from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.topology.graph import Topology
@@ -238,12 +238,12 @@ def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[
 
 
 def node_named(topology: Topology, text: str, param: str) -> NodeId:
-    """The live node with this id or name.
+    """The live node with this id, name or end of an id.
 
     Raises:
         BadParameter: there is none, or several have this name.
     """
-    matches = [card.node_id for card in topology.nodes if text in (card.node_id, card.name)]
+    matches = nodes_named(text, {card.node_id: card.name for card in topology.nodes})
     if len(matches) != 1:
         what = f"no live node is called {text[:128]!r}" if not matches else f"{len(matches)} nodes are called {text!r}"
         raise BadParameter(

@@ -11,17 +11,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
 from meshinfer.api.images.parts import sources_in
-from meshinfer.api.model_names import mesh_name
+from meshinfer.api.model_defaults import given_parameters, stored_settings, with_defaults
+from meshinfer.api.model_lookup import model_to_run
+from meshinfer.api.model_names import MeantModel
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
-from meshinfer.api.request_fields import Int, Tolerant, model_id_of, refuse_misspelt, without_nulls
+from meshinfer.api.request_fields import Int, Tolerant, refuse_misspelt, without_nulls
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
@@ -29,6 +30,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
+from meshinfer.wire.model_records import ModelSettings
 
 
 class _Body(Tolerant):
@@ -86,9 +88,11 @@ class TokenisingApi(Endpoints):
     @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:
         """The tokens of a text or a conversation."""
-        body, model_id, model = await self._read(request, _TokenizeBody)
+        body, meant, model = await self._read(request, _TokenizeBody)
+        model_id, directory = meant.model_id, await self._backend.text_directory(meant.model_id)
+        own = meant.settings.over(await trio.to_thread.run_sync(stored_settings, directory))
         context = await self._backend.usable_context(model_id)
-        token_ids = await trio.to_thread.run_sync(_token_ids, body, model_id, model, abandon_on_cancel=True)
+        token_ids = await trio.to_thread.run_sync(_token_ids, body, model_id, model, own, abandon_on_cancel=True)
 
         def answer() -> dict[str, Any]:
             tokens = [_piece(token_id, model) for token_id in token_ids] if body.with_pieces else token_ids
@@ -100,25 +104,21 @@ class TokenisingApi(Endpoints):
     @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text)
     async def _detokenize(self, request: Request) -> Response:
         """The text of tokens, with special tokens by name."""
-        body, model_id, model = await self._read(request, _DetokenizeBody)
-        vocab_size = (await self._backend.model_card(model_id)).vocab_size
+        body, meant, model = await self._read(request, _DetokenizeBody)
+        vocab_size = (await self._backend.model_card(meant.model_id)).vocab_size
         if (highest := max(body.tokens, default=0)) >= vocab_size:
             raise BadParameter("tokens", f"'tokens' has token {highest}", expected=f"token ids below {vocab_size}")
         return await json_made_in_thread(lambda: dict.fromkeys(("content", "prompt"), _text(body.tokens, model)))
 
-    async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, ModelId, TextSide]:
+    async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, MeantModel, TextSide]:
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await trio.to_thread.run_sync(_parse, given, kind)
-        await take_found_model(self._backend, given.get("model"))
-        model_id = await self._model_id(body.model)
-        return body, model_id, await self._library.get(await self._backend.text_directory(model_id))
+        meant = await model_to_run(self._backend, body.model or await self._only_model())
+        return body, meant, await self._library.get(await self._backend.text_directory(meant.model_id))
 
-    async def _model_id(self, name: str) -> ModelId:
+    async def _only_model(self) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
         held = self._backend.models()
-        if name:
-            model_ids = [entry.model_id for entry in held]
-            return model_id_of(mesh_name(name, model_ids), model_ids)
         cards = await facts_in_time(self._backend.model_card, (entry.model_id for entry in held))
         embedders = {model_id for model_id, card in cards.items() if card.embedder}
         held = [entry for entry in held if entry.model_id not in embedders] or held
@@ -134,7 +134,7 @@ def _parse(body: Mapping[str, Any], kind: type[_Parsed]) -> _Parsed:
     return validated(kind, given)
 
 
-def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide) -> tuple[int, ...]:
+def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide, own: ModelSettings) -> tuple[int, ...]:
     if sum(source is not None for source in (body.content, body.prompt, body.messages)) != 1:
         raise BadParameter("content", "the body needs exactly one of 'content', 'prompt' and 'messages'")
     if body.messages is None:
@@ -152,6 +152,7 @@ def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide) -> tuple
     if image := next(sources_in(ask.messages), None):
         what = f"'{image.param}' is an image, which has no token ids"
         raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
+    ask = with_defaults(ask, own, given_parameters(fields))
     return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS)[0].token_ids
 
 

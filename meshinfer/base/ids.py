@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from typing import NewType
 
 from meshinfer.base.errors import BadInput
@@ -55,3 +56,13 @@ def digest_hex(*parts: bytes, length_bytes: int = 16) -> str:
 def instance_id_for(model_id: ModelId, replica: int = 0) -> InstanceId:
     """Id of the `replica`-th instance of a model. Every node computes the same."""
     return InstanceId(digest_hex(model_id.encode(), replica.to_bytes(4, "big"), length_bytes=8))
+
+
+def nodes_named(text: str, names: Mapping[NodeId, str], *, least_of_id: int = 6) -> list[NodeId]:
+    """The nodes with this id, or else this name, or else this name in another case, or else this end of an id."""
+    return (
+        [node for node in names if node == text]
+        or [node for node, name in names.items() if name == text]
+        or [node for node, name in names.items() if name.casefold() == text.casefold()]
+        or [node for node in names if len(text) >= least_of_id and node.endswith(text)]
+    )

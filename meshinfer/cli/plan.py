@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
@@ -178,7 +179,7 @@ def plan(
 
 def find_node(text: str, nodes: dict[str, Any]) -> str:
     """The id of the node with this name, id, or end of an id."""
-    found = [node_id for node_id, node in nodes.items() if node["name"] == text or node_id.endswith(text)]
+    found = nodes_named(text, {NodeId(node_id): node["name"] for node_id, node in nodes.items()}, least_of_id=1)
     if len(found) == 1:
         return found[0]
     known = ", ".join(f"{node['name']} ({node_id[-8:]})" for node_id, node in nodes.items())

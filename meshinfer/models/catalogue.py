@@ -117,6 +117,12 @@ def alias_of(model_id: str) -> str:
     return _FORM_BY_ID[model_id][0] if model_id in _FORM_BY_ID else ""
 
 
+def is_alias(text: str) -> bool:
+    """Whether `text` is exactly the alias or id of a model in the catalogue, or of one of its forms."""
+    name = text.strip().removesuffix(LATEST).casefold()
+    return name.removesuffix(f":{MLX_FORM}").removesuffix(f":{GGUF_FORM}") in _BY_NAME
+
+
 def forms_named(text: str) -> tuple[ModelForm, ...]:
     """The forms that an alias, or a name of Ollama with a tag, can mean. With `:mlx` or `:gguf` that is one."""
     name = text.strip().removesuffix(LATEST).casefold()

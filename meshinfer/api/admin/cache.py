@@ -21,8 +21,8 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
-from meshinfer.api.model_names import mesh_name
-from meshinfer.api.request_fields import ModelName, Strict, model_id_of, node_named, without_nulls
+from meshinfer.api.model_lookup import look_up
+from meshinfer.api.request_fields import ModelName, Strict, node_named, without_nulls
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
 from meshinfer.base.errors import Refused, UnknownModel
@@ -132,7 +132,7 @@ class CacheApi(Endpoints):
         if name not in known:
             reports = await self._backend.cache.reports(tuple(self._backend.topology().by_id))
             known += [each.model_id for one in reports.values() if isinstance(one, CacheReport) for each in one.models]
-        model_id = model_id_of(mesh_name(name, known), known)
+        model_id = (await look_up(self._backend, name, known)).model_id
         if model_id not in known and "/" not in name:
             raise UnknownModel(f"no node has {model_id} or a cache of it", do="GET /cache lists the cached models")
         return model_id

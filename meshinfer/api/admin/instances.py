@@ -47,7 +47,7 @@ from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
-from meshinfer.api.model_names import mesh_name
+from meshinfer.api.model_lookup import known_model
 from meshinfer.api.models import entry_to_json, facts_in_time
 from meshinfer.api.request_fields import ModelName, node_named, without_nulls
 from meshinfer.api.response import json_made_in_thread
@@ -321,7 +321,8 @@ class ControlApi(Endpoints):
     @route("DELETE", "/loads/{model_id:path}", answer=ForgottenLoad)
     async def _forget(self, request: Request) -> Response:
         """Do not load a model again after a restart of this node, and forget the options of its load."""
-        model_id = ModelId(request.path_params["model_id"])
+        meant = await known_model(self._backend, name := request.path_params["model_id"])
+        model_id = meant.model_id if meant else ModelId(name)
         return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
 
     async def _with_form(self, options: _PlaceOptions) -> _PlaceOptions:
@@ -366,7 +367,8 @@ class ControlApi(Endpoints):
             workload, replaces = _workload_of(placement), body.get("replace", False)
             return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
         options = _parse_options(body)
-        await take_found_model(self._backend, options.model_id)
+        for name in (options.model_id, options.draft):
+            await take_found_model(self._backend, name)
         return await self._places_for(options, self._backend.model_card)
 
     async def _places_for(
@@ -385,9 +387,8 @@ class ControlApi(Endpoints):
     async def _interpret(
         self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
     ) -> tuple[ModelId, Workload, Constraints]:
-        held = [entry.model_id for entry in self._backend.models()]
-        model_id = _parse_model(options.model_id, "model_id", held)
-        draft = _parse_model(options.draft, "draft", held) if options.draft else ""
+        model_id = await _parse_model(self._backend, options.model_id, "model_id")
+        draft = await _parse_model(self._backend, options.draft, "draft") if options.draft else ""
         await self._check_draft(model_id, draft)
         usual = Workload()
         workload = Workload(
@@ -540,9 +541,10 @@ def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list
     return pairs
 
 
-def _parse_model(text: str, param: str, held: Sequence[ModelId]) -> ModelId:
+async def _parse_model(backend: Backend, text: str, param: str) -> ModelId:
     with as_parameter(param):
-        return parse_model_name(mesh_name(text, held), held)
+        meant = await known_model(backend, text)
+        return meant.model_id if meant else parse_model_name(text)
 
 
 def _parse_layers(text: str) -> int:

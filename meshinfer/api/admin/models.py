@@ -18,8 +18,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, NotRequired
 
@@ -34,28 +33,20 @@ from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, NotFound
-from meshinfer.api.model_names import mesh_name
+from meshinfer.api.model_lookup import known_model, name_keeper, names_in, taken
+from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.request_fields import node_named
 from meshinfer.api.response import ProgressLines
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.validation import shown, what_is
-from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
-from meshinfer.models.catalogue import FORMS, alias_of, forms_named, held_named, parse_model_name, resolve
+from meshinfer.models.catalogue import FORMS, alias_of, forms_named, is_alias, parse_model_name, resolve
 from meshinfer.models.forms import ChosenForm, chosen_form, files_at_hand
-from meshinfer.models.ollama_names import ollama_id
-from meshinfer.models.sources.other_stores import FoundModel, find_model, not_stored
+from meshinfer.models.sources.other_stores import find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
-
-_MAX_NAME_CHARACTERS = 256
-_searching = trio.CapacityLimiter(1)
-"""One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
-_ANNOUNCE_SECONDS = 10.0
-"""How long to wait until this node announces a model that it has stored. It polls every 2 s."""
 
 _MAX_BODY_BYTES = 4096
 
@@ -65,6 +56,8 @@ class _PullBody(TypedDict):
     background: NotRequired[bool | None]
     spread: NotRequired[bool | None]
     """Each node gets only the layers that it would run, instead of this node getting all of them."""
+    listed_as: NotRequired[str | None]
+    """The name that lists are to show, if it differs from `model`."""
 
 
 class _FoundModel(TypedDict):
@@ -111,10 +104,17 @@ class PullingApi(Endpoints):
         background, spread = _flag(body, "background"), _flag(body, "spread")
         chosen = await form_to_pull(self._backend, self._settings, name)
         model_id = chosen.model_id if chosen else model_to_pull(self._backend, name)
+        listed_as = body.get("listed_as") or ("" if name == model_id else name)  # the page copies models by their ids
+        if not isinstance(listed_as, str):
+            raise BadParameter("listed_as", what_is("listed_as", listed_as), expected="a name")
+        keep_name = name_keeper(self._backend, listed_as)
         if background:
             pull = self._backend.pulls.begin(model_id, in_background=True, spread=spread, chosen=chosen)
+            pull.afterwards.append(keep_name)
             return JSONResponse(pull_json(pull), 202)
-        return follow_pull(self._backend, model_id, self._settings, spread=spread, chosen=chosen)
+        return follow_pull(
+            self._backend, model_id, self._settings, spread=spread, chosen=chosen, afterwards=[keep_name]
+        )
 
     @route("GET", "/models/forms", answer=_FormsAnswer, query=_FormsQuery)
     async def _forms(self, request: Request) -> Response:
@@ -145,7 +145,9 @@ class PullingApi(Endpoints):
     @route("DELETE", "/pulls/{model:path}", answer=CancelledPull, query=_CancelQuery)
     async def _cancel(self, request: Request) -> Response:
         """Cancel a pull. Pulling again continues where it stopped."""
-        model_id = parse_model_name(request.path_params["model"], [pull.model_id for pull in self._backend.pulls.all()])
+        name, pulling = request.path_params["model"], [pull.model_id for pull in self._backend.pulls.all()]
+        meant = ModelNames(pulling, self._backend.registry.records).exact(name)
+        model_id = meant.model_id if meant else parse_model_name(name, pulling)
         named = request.query_params.get("node")
         node_id = node_named(self._backend.topology(), named, "node") if named else self._backend.node_id
         if not await self._backend.cancel_pull(model_id, node_id):
@@ -185,20 +187,23 @@ def model_to_pull(backend: Backend, name: str) -> ModelId:
         BadInput: this is not a model name.
         UnknownModel: the short name is unknown. The message suggests similar ones.
     """
-    held = {entry.model_id for entry in backend.models()}
-    if found := _found_instead(name, held):
-        return found.model_id
-    exact = parse_model_name(mesh_name(name, held), held)
-    return exact if exact in held else resolve(name)
+    names = names_in(backend)
+    meant = names.exact(name) or _meant_by_pull(names, name)
+    return meant.model_id if meant else resolve(name)
+
+
+def _meant_by_pull(names: ModelNames, name: str) -> MeantModel | None:
+    """An alias is the exact name of a model that can be pulled, so no similar model stands in for it. Blocks."""
+    return (ModelNames(()) if is_alias(name) else names).resolve(name, find_model(name))
 
 
 async def form_to_pull(backend: Backend, settings: Settings, name: str) -> ChosenForm | None:
     """The form to take if `name` means a model of the catalogue that the mesh lacks, and leaves the form open."""
-    forms, held = forms_named(name), {entry.model_id for entry in backend.models()}
-    if len(forms) < 2 or _is_among(name, held):
+    forms, names = forms_named(name), names_in(backend)
+    if len(forms) < 2 or names.exact(name):
         return None
-    found = await trio.to_thread.run_sync(find_model, name)
-    if found and not alias_of(found.model_id):  # Ollama has a model of this name
+    meant = await trio.to_thread.run_sync(_meant_by_pull, names, name)
+    if meant and not (meant.found and alias_of(meant.model_id)):  # a form in another store only counts in the choice
         return None
     return (await _chosen_forms(backend, settings, [alias_of(forms[0].model_id)]))[0]
 
@@ -219,33 +224,8 @@ async def take_found_model(backend: Backend, name: object) -> None:
     Raises:
         MeshinferError: the same errors as a pull.
     """
-
-    def held() -> set[ModelId]:
-        return {entry.model_id for entry in backend.models()}
-
-    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARACTERS or _is_among(name, held()):
-        return
-    async with _searching:
-        found = await trio.to_thread.run_sync(_found_instead, name, held())
-    if found:
-        await backend.fetch(found.model_id, lambda _done, _total: None)
-        with trio.move_on_after(_ANNOUNCE_SECONDS):
-            await wait_until(lambda: found.model_id in held(), 0.1)
-
-
-def _found_instead(name: str, held: set[ModelId]) -> FoundModel | None:
-    """The model of this name in another program's store, unless it is among the `held` ones."""
-    found = None if _is_among(name, held) else find_model(name)
-    return found if found and found.model_id not in held else None
-
-
-def _is_among(name: str, held: set[ModelId]) -> bool:
-    with suppress(BadInput):
-        if parse_model_name(name, held) in held:
-            return True
-    # Among Ollama's own models only the exact name counts: `llama3.2` is not its `llama3.2:1b`.
-    others = [model_id for model_id in held if not model_id.startswith("ollama/")]
-    return ollama_id(name) in held or ("/" not in name and len(held_named(name, others)) == 1)
+    if isinstance(name, str) and (meant := await known_model(backend, name)):
+        await taken(backend, meant)
 
 
 def follow_pull(
@@ -257,6 +237,7 @@ def follow_pull(
     spread: bool = False,
     chosen: ChosenForm | None = None,
     note_line: Callable[[Pull, str], Mapping[str, Any]] = lambda pull, note: {**pull_json(pull), "note": note},
+    afterwards: Sequence[Callable[[ModelId], Awaitable[None]]] = (),
     **form: Any,
 ) -> ProgressLines:
     """The response that shows a pull until its end, or only the end. `form` are arguments of `ProgressLines`, for other
@@ -275,6 +256,7 @@ def follow_pull(
     async def job() -> None:
         nonlocal pull
         async with backend.pulls.follow(model_id, spread=spread, chosen=chosen) as pull:
+            pull.afterwards += afterwards
             await pull.wait()
 
     line = form.pop("line", pull_json)
@@ -338,9 +320,8 @@ class FetchingApi(Endpoints):
     async def _fetch(self, request: Request) -> ProgressLines:
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
-        await take_found_model(self._backend, name)
-        held = [entry.model_id for entry in self._backend.models()]
-        model_id = parse_model_name(mesh_name(name, held), held)
+        meant = await known_model(self._backend, name)
+        model_id = (await taken(self._backend, meant)).model_id if meant else parse_model_name(name)
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}
 

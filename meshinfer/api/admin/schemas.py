@@ -148,6 +148,7 @@ class ModelAnswer(TypedDict):
     context_length: NotRequired[int]
     max_model_len: NotRequired[int]
     max_input_tokens: NotRequired[int]
+    root: NotRequired[str]
     architecture: NotRequired[ModelModalities]
     capabilities: NotRequired[Capabilities]
 
@@ -181,11 +182,19 @@ class _ModelEntry(ModelEntry):
     """As in Ollama's API: `vision` if it takes images."""
 
 
+class _NameRecord(TypedDict):
+    kind: str
+    key: str
+    model_id: str
+    at_ms: int
+
+
 class CatalogueAnswer(ModelsAnswer):
     models: list[_ModelEntry]
     transfers: list[TransferAnswer]
     known: list[KnownModel]
     away: NotRequired[list[str]]
+    names: NotRequired[list[_NameRecord]]
 
 
 class PullAnswer(TypedDict):

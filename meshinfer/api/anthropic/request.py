@@ -112,7 +112,7 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
     parsed = parse_messages(body)
     dialect = MessagesDialect(
         facts.request_id,
-        parsed.model,
+        facts.own_name or parsed.model,
         stream=parsed.stream,
         stops_broken_calls=is_from_claude_code(parsed.system),
         max_tokens=parsed.max_tokens,

@@ -13,17 +13,15 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
-from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
 from meshinfer.api.errors import BadParameter, meshinfer_error_in
-from meshinfer.api.model_names import mesh_name
+from meshinfer.api.model_lookup import model_to_run
 from meshinfer.api.models import facts_in_time
-from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import cancel_when_client_leaves
 from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
@@ -86,10 +84,7 @@ class EmbeddingsApi:
     async def _model_id(self, ask: EmbeddingInput) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
         if ask.model:
-            await take_found_model(self._backend, ask.model)
-            held = nameable_models(self._backend)
-            name = mesh_name(ask.model, held)
-            return ModelId(name) if name in held else model_id_of(name, held)
+            return (await model_to_run(self._backend, ask.model)).model_id
         cards = await facts_in_time(self._backend.model_card, [entry.model_id for entry in self._backend.models()])
         found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == ask.task]
         if len(found) != 1:

@@ -17,24 +17,25 @@ from meshinfer.api.admin.models import (
     form_to_pull,
     model_name,
     model_to_pull,
-    take_found_model,
 )
 from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.errors import ollama_body
-from meshinfer.api.model_names import mesh_name
-from meshinfer.api.models import facts_in_time
+from meshinfer.api.model_defaults import stored_settings
+from meshinfer.api.model_lookup import model_to_run, name_keeper, names_in
+from meshinfer.api.model_names import MeantModel, mesh_name, tagged_name
+from meshinfer.api.models import facts_in_time, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
-from meshinfer.api.request_fields import model_id_of
+from meshinfer.api.request_fields import model_id_of, positive_limit
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
-from meshinfer.models.ollama_names import LATEST
+from meshinfer.models.modelfile import format_modelfile, format_parameters
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
@@ -42,6 +43,7 @@ from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
 from meshinfer.text.text_process import writes_unknown_calls
 from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.wire.model_records import ModelSettings
 
 VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients reject servers with a lower one than they know; VS Code wants 0.6.4."""
@@ -78,12 +80,27 @@ class OllamaModelsApi(Endpoints):
     async def _tags(self, request: Request) -> Response:
         """The models of the mesh."""
         del request
-        held = self._backend.models()
+        held, names = self._backend.models(), names_in(self._backend)
         cards = await self._cards({entry.model_id for entry in held})
-        modified = {"modified_at": timestamp(self._started)}
-        return await json_made_in_thread(
-            lambda: {"models": [{**_about(entry, *cards.get(entry.model_id, (None, 0))), **modified} for entry in held]}
-        )
+
+        def answer() -> dict[str, Any]:
+            models = [
+                {**_about(name, meant, entry, *cards.get(entry.model_id, (None, 0))), "modified_at": self._date(meant)}
+                for entry in held
+                for name, meant in names.listed(entry.model_id).items()
+            ]
+            return {"models": sorted(models, key=lambda each: list_rank(each.get("capabilities", ())))}
+
+        return await json_made_in_thread(answer)
+
+    def _date(self, meant: MeantModel) -> str:
+        return timestamp(meant.own.at_ms / 1000 if meant.own else self._started)
+
+    def _name_in_use(self, model_id: ModelId) -> tuple[str, MeantModel]:
+        """Of the listed names of loaded weights, the one that was requested last."""
+        last = self._backend.registry.last_used.get(model_id, "").casefold()
+        listed = names_in(self._backend).listed(model_id) or {model_id: MeantModel(model_id)}
+        return max(listed.items(), key=lambda pair: pair[0].casefold() == last)
 
     @route("GET", "/api/ps")
     async def _loaded(self, request: Request) -> Response:
@@ -100,7 +117,7 @@ class OllamaModelsApi(Endpoints):
             card, context = cards.get(placement.model_id, (None, 0))
             models.append(
                 {
-                    **_about(held[placement.model_id], card, context),
+                    **_about(*self._name_in_use(placement.model_id), held[placement.model_id], card, context),
                     "size": _resident_bytes(instance),
                     "size_vram": _resident_bytes(instance, accelerated),
                     "expires_at": timestamp(self._started + _FOREVER_SECONDS),
@@ -113,9 +130,11 @@ class OllamaModelsApi(Endpoints):
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
-        await take_found_model(self._backend, _name_in(body))
-        held = {entry.model_id: entry for entry in self._backend.models()}
-        model_id = model_id_of(mesh_name(_name_in(body), held), held)
+        meant = await model_to_run(self._backend, _name_in(body))
+        model_id, names = meant.model_id, names_in(self._backend)
+        held = [
+            entry.model_id for entry in self._backend.models() if meant.own or not names.is_unlisted(entry.model_id)
+        ]
         if model_id not in held:
             raise not_in_mesh(model_id, held)
         card = await self._backend.model_card(model_id)
@@ -126,16 +145,16 @@ class OllamaModelsApi(Endpoints):
         )
         inserts = await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
+        settings = meant.settings.over(await trio.to_thread.run_sync(stored_settings, directory))
         return JSONResponse(
             {
-                "modelfile": f"FROM {model_id}\n",
-                "parameters": f"num_ctx {context}",
+                **_settings_fields(model_id, settings, context),
                 "template": template,
-                "details": details(card),
+                "details": _details(meant, card),
                 "model_info": model_info(card, context)
                 | ({"meshinfer.tool_call_format": "unknown"} if is_unknown else {}),
                 "capabilities": capabilities(template + tools, can_infill=inserts, of_card=card_capabilities(card)),
-                "modified_at": timestamp(self._started),
+                "modified_at": self._date(meant),
             }
         )
 
@@ -146,6 +165,7 @@ class OllamaModelsApi(Endpoints):
         chosen = await form_to_pull(self._backend, self._settings, _name_in(body))
         model_id = chosen.model_id if chosen else model_to_pull(self._backend, _name_in(body))
         form: dict[str, Any] = {"line": _progress, "last": {"status": "success"}, "error_body": ollama_body}
+        form["afterwards"] = [name_keeper(self._backend, _name_in(body))]
         stream = body.get("stream") is not False
         return follow_pull(
             self._backend, model_id, self._settings, stream=stream, chosen=chosen, note_line=_note, **form
@@ -172,14 +192,32 @@ def _name_in(body: dict[str, Any]) -> str:
     return model_name(body.get("model") or body.get("name"))  # `name` is the legacy field
 
 
-def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> dict[str, Any]:
-    name = f"{entry.model_id}{LATEST}"  # clients look for names with a tag
+def _settings_fields(model_id: ModelId, settings: ModelSettings, context_tokens: int) -> dict[str, Any]:
+    messages = [{"role": role, "content": content} for role, content in settings.messages]
+    texts = {"system": settings.system, "license": settings.license, "messages": messages}
+    own_tokens = positive_limit(settings.parameters.get("num_ctx")) or context_tokens
+    parameters = settings.parameters | {"num_ctx": min(own_tokens, context_tokens)}  # clients fill this context
+    return {
+        "modelfile": format_modelfile(model_id, settings),
+        "parameters": "\n".join(format_parameters(parameters)),
+        **{name: value for name, value in texts.items() if value},
+    }
+
+
+def _details(meant: MeantModel, card: ModelCard | None) -> dict[str, Any]:
+    return details(card) | ({"parent_model": tagged_name(meant.model_id)} if meant.own else {})
+
+
+def _about(
+    name: str, meant: MeantModel, entry: ModelEntry, card: ModelCard | None, context_tokens: int
+) -> dict[str, Any]:
+    name = tagged_name(name)
     return {
         "name": name,
         "model": name,
         "size": entry.file_bytes,
-        "digest": entry.digest,
-        "details": details(card) | ({"context_length": context_tokens} if context_tokens else {}),
+        "digest": meant.digest(entry.digest),
+        "details": _details(meant, card) | ({"context_length": context_tokens} if context_tokens else {}),
         **({"capabilities": card_capabilities(card)} if card else {}),
     }
 

@@ -46,7 +46,7 @@ from meshinfer.api.sse import to_json
 from meshinfer.api.validation import shown, validated
 
 DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
-"""Ollama's default sampling. In other protocols, the model's own suggestions apply."""
+"""Ollama's default sampling. A model's own values come first (`model_defaults`)."""
 
 THINK_LEVELS = ("low", "medium", "high", "max")
 
@@ -268,7 +268,7 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     given = {"repetition_penalty": options.repeat_penalty, "top_logprobs": body.top_logprobs if body.logprobs else None}
     ask = GenerationInput(
         model_id=model_id_of(body.model),
-        template_arguments=_reasoning(body.think),
+        template_arguments=think_arguments(body.think),
         max_new_tokens=positive_limit(options.num_predict),
         context_tokens=positive_limit(options.num_ctx),
         stops=tuple(options.stop or ()),
@@ -282,7 +282,8 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     return replace(ask, seed=None) if (options.seed or 0) < 0 else ask
 
 
-def _reasoning(think: Any) -> dict[str, Any]:
+def think_arguments(think: Any) -> dict[str, Any]:
+    """The variables of the chat template for the field `think`. Raises BadParameter."""
     if think is None or isinstance(think, bool):
         return reasoning_arguments(think)
     if think not in THINK_LEVELS:

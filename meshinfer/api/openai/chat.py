@@ -186,9 +186,8 @@ def adapt_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Generation
     """Generate a chat completion, as in OpenAI's API."""
     parsed = parse_chat(body)
     completion_id = f"chatcmpl-{facts.request_id}"
-    return to_ask(parsed), ChatDialect(
-        parsed, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta
-    )
+    named = parsed.model_copy(update={"model": facts.own_name or parsed.model})
+    return to_ask(parsed), ChatDialect(named, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta)
 
 
 def to_ask(body: ChatBody) -> GenerationInput:

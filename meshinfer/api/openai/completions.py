@@ -53,7 +53,8 @@ def adapt_completion(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Gene
     """Continue a text, as in OpenAI's legacy API."""
     parsed, ask = parse_completion(body)
     completion_id = f"cmpl-{facts.request_id}"
-    return ask, CompletionDialect(parsed, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta)
+    named = parsed.model_copy(update={"model": facts.own_name or parsed.model})
+    return ask, CompletionDialect(named, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta)
 
 
 def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, GenerationInput]:

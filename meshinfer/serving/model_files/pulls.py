@@ -90,6 +90,8 @@ class Pull(Transfer):
         self.notes: list[str] = []
         """Sentences for the user about the form that it takes."""
         self.fallback_id: ModelId | None = None
+        self.afterwards: list[Callable[[ModelId], Awaitable[None]]] = []
+        """Called when the model is here, before the pull ends."""
         self.in_background = False
         self.ended = trio.Event()
         self.followers = 0
@@ -198,6 +200,8 @@ class Pulls:
         try:
             with pull.scope, self._transfers.running(pull):
                 await self._get_some_form(pull)
+                for step in pull.afterwards:
+                    await step(pull.model_id)
                 error = None
         except MeshinferError as failure:
             error = failure

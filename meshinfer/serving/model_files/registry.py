@@ -43,6 +43,8 @@ class ModelRegistry:
 
     def __init__(self, records: Iterable[ModelRecord] = ()) -> None:
         self._by_slot = {each.slot: each for each in records}
+        self.last_used: dict[ModelId, str] = {}
+        """The name in this node's latest request for each model. It is neither stored nor replicated."""
 
     @property
     def records(self) -> tuple[ModelRecord, ...]:

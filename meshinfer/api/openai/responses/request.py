@@ -207,7 +207,7 @@ def _head(body: ResponsesBody, facts: RequestFacts) -> dict[str, Any]:
         "error": None,
         "incomplete_details": None,
         "max_output_tokens": body.max_output_tokens,
-        "model": body.model,
+        "model": facts.own_name or body.model,
         "output": [],
         "parallel_tool_calls": body.parallel_tool_calls,
         "previous_response_id": body.previous_response_id,

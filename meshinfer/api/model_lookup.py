@@ -1,0 +1,75 @@
+"""Resolves the model names of all routes: `model_names`, with this node's view of the mesh and of other programs' stores."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+
+import trio
+
+from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames
+from meshinfer.api.request_fields import model_id_of
+from meshinfer.base.ids import ModelId
+from meshinfer.base.polling import wait_until
+from meshinfer.models.sources.other_stores import find_model
+
+_searching = trio.CapacityLimiter(1)
+"""One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
+_ANNOUNCE_SECONDS = 10.0
+"""How long to wait until this node announces a model that it has stored. It polls every 2 s."""
+
+
+def names_in(backend: Backend, more: Iterable[ModelId] = ()) -> ModelNames:
+    """The names of the mesh's models, and of `more` that a route knows."""
+    return ModelNames([*nameable_models(backend), *more], backend.registry.records)
+
+
+async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel | None:
+    """The model of this name in the mesh or in another program's store. Nothing is stored.
+
+    Raises:
+        UnknownModel: it can mean several models.
+    """
+    if len(name) > MAX_NAME_CHARACTERS:
+        return None
+    names = names_in(backend, more)
+    if meant := names.exact(name):
+        return meant
+    async with _searching:
+        return names.resolve(name, await trio.to_thread.run_sync(find_model, name))
+
+
+async def look_up(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel:
+    """As `known_model`. Any other name stands for its model in the catalogue or on the hub.
+
+    Raises:
+        UnknownModel: it is not a name, or can mean several models.
+    """
+    return await known_model(backend, name, more) or MeantModel(model_id_of(name))
+
+
+async def model_to_run(backend: Backend, name: str) -> MeantModel:
+    """As `look_up`. A model that only another program holds is stored, without a download, which raises as a pull does."""
+    return await taken(backend, await look_up(backend, name))
+
+
+async def taken(backend: Backend, meant: MeantModel) -> MeantModel:
+    """Store the model if only another program holds it."""
+    if found := meant.found:
+        keep_name = name_keeper(backend, found.name)
+        await backend.fetch(found.model_id, lambda _done, _total: None)
+        await keep_name(found.model_id)
+        with trio.move_on_after(_ANNOUNCE_SECONDS):
+            await wait_until(lambda: any(each.model_id == found.model_id for each in backend.models()), 0.1)
+    return replace(meant, found=None)
+
+
+def name_keeper(backend: Backend, name: str) -> Callable[[ModelId], Awaitable[None]]:
+    """Call this before the pull of `name`, and its result afterwards. Lists then have the model under that name."""
+    held = nameable_models(backend)
+
+    async def keep(model_id: ModelId) -> None:
+        await backend.registry.put(ModelNames(held, backend.registry.records).after_pull(name, model_id))
+
+    return keep
