@@ -23,12 +23,12 @@ from meshinfer.cli.agent_client import (
     open_stream,
     post_and_wait,
 )
-from meshinfer.cli.agent_lookup import mesh_model_ids
+from meshinfer.cli.agent_lookup import mesh_names
 from meshinfer.cli.autostart import provide_model
 from meshinfer.cli.background import api_key_of, ensure_agent
 from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import engine_wishes
-from meshinfer.cli.model_choice import model_to_get
+from meshinfer.cli.model_choice import weights_to_get
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.stale_agent import update_agent
 from meshinfer.cli.streaming import Answer, Dials
@@ -123,9 +123,9 @@ class Node:
             engine: `mlx` or `llama` for all layers. By default, the planner chooses.
             experts_on_disk: whether experts may stay on the disk if the model does not fit otherwise.
         """
-        held = mesh_model_ids(self.url, self.api_key)
-        typed, model = model, model_to_get(model, held)
-        if model not in held and (alias := open_alias(typed, model)):  # the agent chooses the form
+        known = mesh_names(self.url, self.api_key)
+        typed, model = model, weights_to_get(model, known)
+        if model not in known.held and (alias := open_alias(typed, model)):  # the agent chooses the form
             model = alias
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
         wish = given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)

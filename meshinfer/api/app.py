@@ -37,6 +37,7 @@ from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.inference import InferenceApi
 from meshinfer.api.models import ModelsApi
 from meshinfer.api.ollama.models import OllamaModelsApi
+from meshinfer.api.ollama.own_models import OwnModelsApi
 from meshinfer.api.page import PageApi
 from meshinfer.api.routing import Paths, error_response, not_found, options_response, wrong_method
 from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
@@ -88,6 +89,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *InferenceApi(backend, settings, metrics, recent, library).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
         *OllamaModelsApi(backend, settings, int(time.time())).routes(),
+        *OwnModelsApi(backend, settings).routes(),
         *FetchingApi(backend).routes(),
         *PullingApi(backend, settings).routes(),
         *ControlApi(backend, settings).routes(),

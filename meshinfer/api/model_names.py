@@ -132,6 +132,18 @@ class ModelNames:
         by_slot, present = {each.slot: each for each in wanted}, {each.slot: each.model_id for each in self.records}
         return [each for slot, each in by_slot.items() if present.get(slot) != each.model_id]
 
+    def after_removal(self, meant: MeantModel) -> tuple[list[ModelRecord], bool]:
+        """The records to add when a model is deleted, and whether its weights go too: they do with their last name."""
+        model_id, own = meant.model_id, meant.own
+        records = [ModelRecord(OWN, own.key)] if own else []
+        if own and not self._live(UNLISTED, model_id):
+            names = [each.key for each in self._all(PULLED, model_id)] or [model_id]
+            if any(name.casefold() != own.key.casefold() for name in names):
+                return records, False
+        if any(own is None or each.slot != own.slot for each in self.own_models(model_id)):
+            return [*records, ModelRecord(UNLISTED, model_id, model_id)], False
+        return [*records, *([ModelRecord(UNLISTED, model_id)] if self._live(UNLISTED, model_id) else [])], True
+
     def _described(self, plain: str) -> str | None:
         is_taken = any(ModelRecord(kind, plain).slot in self._by_slot for kind in (OWN, PULLED))
         if (of_ollama := ollama_id(plain)) in self.held:
@@ -171,6 +183,16 @@ def is_valid_name(plain: str) -> bool:
     """Whether a model can be listed under this name, and commands do not take it for a path."""
     fits = len(tagged_name(plain)) <= MAX_NAME_CHARACTERS
     return fits and bool(_NAME.fullmatch(plain)) and ".." not in plain and not plain.casefold().endswith(".gguf")
+
+
+def own_name(name: str) -> str:
+    """The key of an own model with this name. Raises BadInput if it is not valid."""
+    if not is_valid_name(plain := plain_name(name)):
+        raise BadInput(
+            f"{name[:64]!r} cannot be the name of a model",
+            expected="`name`, `name:tag` or `owner/name:tag`, of ASCII letters, digits, '.', '_' and '-'",
+        )
+    return plain
 
 
 def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:

@@ -7,13 +7,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.transport.home_lock import agent_runs, api_of
+
+if TYPE_CHECKING:
+    from meshinfer.api.model_names import MeantModel, ModelNames
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -58,14 +64,47 @@ def mesh_model(url: str, api_key: str, name: str) -> str:
         NoAgent: there is no agent at `url`.
         UnknownModel: it can mean several models.
     """
-    from meshinfer.cli.model_choice import model_among, whole_name
-    from meshinfer.models.sources.other_stores import find_model
+    return meant_model(url, api_key, name).model_id
 
-    held = mesh_model_ids(url, api_key)
-    if model := whole_name(name, held):
-        return model
-    found = find_model(name)  # the agent takes it from the other program's store
-    return found.model_id if found else model_among(name, held)
+
+def meant_model(url: str, api_key: str, name: str) -> MeantModel:
+    """As `mesh_model`, for commands that also need the name of an own model."""
+    from meshinfer.cli.model_choice import meant_among
+
+    return meant_among(name, mesh_names(url, api_key))
+
+
+def mesh_names(url: str, api_key: str, more: Iterable[str] = ()) -> ModelNames:
+    """The names of the mesh's models and of `more`, without the settings of own models."""
+    import msgspec
+
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.wire.model_records import ModelRecord
+
+    answer = _catalogue(url, api_key)
+    held = [*(each["model_id"] for each in answer.get("models", ())), *answer.get("away", ()), *more]
+    return ModelNames(held, msgspec.convert(answer.get("names", []), list[ModelRecord]))
+
+
+def home_names(home: Path | None, api_key: str, stored: Iterable[str]) -> ModelNames:
+    """The names of the `stored` models, and those of the mesh if the home's agent runs."""
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.models.record_files import read_records
+
+    url = api_of(place := home_or_default(home))
+    return ModelNames(mesh_names(url, api_key, stored).held if url else stored, read_records(place))
+
+
+def weights_of(url: str, api_key: str, model: str) -> str:
+    """The id under which a resolved name is loaded. It differs only for an own model."""
+    return _own_models(_catalogue(url, api_key)).get(model, model)
+
+
+def own_parameters(url: str, api_key: str, model: str) -> dict[str, Any]:
+    """The parameters of a model's Modelfile."""
+    with suppress(MeshinferError):  # the next request reports the error
+        return get(url, api_key, f"/v1/models/{quote(model)}").get("meshinfer", {}).get("parameters", {})
+    return {}
 
 
 def mesh_model_ids(url: str, api_key: str) -> list[str]:
@@ -74,22 +113,17 @@ def mesh_model_ids(url: str, api_key: str) -> list[str]:
     Raises:
         NoAgent: there is no agent at `url`.
     """
-    return [model["model_id"] for model in _models(url, api_key)]
-
-
-def models_away(url: str, api_key: str) -> list[str]:
-    """The ids of the models whose only laptops were lost in the last minutes."""
-    return _models(url, api_key, "away")
+    return [model["model_id"] for model in _catalogue(url, api_key).get("models", ())]
 
 
 def usable_context(url: str, api_key: str, model: str) -> int | None:
     """The maximum context of this model on this mesh, in tokens; None if the agent does not report it."""
-    return next((each.get("context_length") for each in _models(url, api_key) if each["model_id"] == model), None)
+    return _by_name(url, api_key).get(model, {}).get("context_length")
 
 
 def model_capabilities(url: str, api_key: str) -> dict[str, list[str]]:
     """What each model of the mesh does: `completion`, `vision`, `embedding` or `rerank`. Empty if the agent does not report it."""
-    return {each["model_id"]: each.get("capabilities", []) for each in _models(url, api_key)}
+    return {name: each.get("capabilities", []) for name, each in _by_name(url, api_key).items()}
 
 
 def embedders(url: str, api_key: str) -> set[str]:
@@ -97,10 +131,22 @@ def embedders(url: str, api_key: str) -> set[str]:
     return {model for model, can in model_capabilities(url, api_key).items() if can and "completion" not in can}
 
 
-def _models(url: str, api_key: str, field: str = "models") -> list[Any]:
+def _by_name(url: str, api_key: str) -> dict[str, Any]:
+    """The entries of the mesh's models, by their ids and by the names of own models."""
+    answer = _catalogue(url, api_key)
+    by_id = {each["model_id"]: each for each in answer.get("models", ())}
+    return by_id | {name: by_id[model] for name, model in _own_models(answer).items() if model in by_id}
+
+
+def _own_models(answer: Any) -> dict[str, str]:
+    own = (each for each in answer.get("names", ()) if each["kind"] == "own")
+    return {each["key"]: each["model_id"] for each in own if each["model_id"]}
+
+
+def _catalogue(url: str, api_key: str) -> Any:
     try:
-        return get(url, api_key, "/models").get(field, [])
+        return get(url, api_key, "/models")
     except NoAgent:
         raise
     except MeshinferError:  # the next request reports the error
-        return []
+        return {}

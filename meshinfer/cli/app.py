@@ -20,6 +20,7 @@ from meshinfer.cli import (
     leave,
     load,
     models,
+    own_models,
     plan,
     search,
     service,
@@ -44,7 +45,8 @@ _UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 # Commands of Ollama, vLLM, Docker and other tools, and their equivalents here.
 COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("ask", "generate", "complete", "prompt", "talk"), "run MODEL"),
-    **dict.fromkeys(("download", "get", "fetch", "install", "add", "create", "import"), "pull MODEL"),
+    **dict.fromkeys(("download", "get", "fetch", "install", "add", "import"), "pull MODEL"),
+    **dict.fromkeys(("copy", "alias", "tag", "rename", "mv"), "cp MODEL"),
     "model": "models list",
     **dict.fromkeys(("remove", "delete", "uninstall"), "rm MODEL"),
     **dict.fromkeys(("nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
@@ -59,7 +61,9 @@ COMMANDS: Mapping[str, str] = {
 }
 MODELS: Mapping[str, str] = {
     "info": "models list",
-    **dict.fromkeys(("add", "get", "download", "fetch", "install", "create", "import"), "models pull MODEL"),
+    **dict.fromkeys(("add", "get", "download", "fetch", "install", "import"), "models pull MODEL"),
+    "create": "create NAME -f Modelfile",
+    **dict.fromkeys(("cp", "copy"), "cp MODEL"),
     **dict.fromkeys(("remove", "delete", "uninstall"), "models rm MODEL"),
     "ps": "ps",
     "show": "show MODEL",
@@ -164,6 +168,8 @@ app.command("ls", hidden=True)(inventory.list_usable)
 app.command(rich_help_panel="Models")(inventory.ps)
 app.command(rich_help_panel="Models")(inventory.show)
 app.command(rich_help_panel="Models")(unload.stop)
+app.command(rich_help_panel="Models")(own_models.create)
+app.command("cp", rich_help_panel="Models")(own_models.copy)
 app.command("rm", rich_help_panel="Models")(inventory.remove)
 app.command(hidden=True)(search.search)
 models.app.command()(search.search)

@@ -8,13 +8,15 @@ from pathlib import Path
 
 from rich.text import Text
 
+from meshinfer.api.model_names import ModelNames
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.agent_lookup import mesh_model_ids, models_away, update_selected
+from meshinfer.cli.agent_lookup import home_names, mesh_names, update_selected, weights_of
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.forms import advise_if_slow, with_form
 from meshinfer.cli.load import Loader
-from meshinfer.cli.model_choice import id_or_name, model_to_get
+from meshinfer.cli.model_choice import id_or_name, model_to_get, name_to_get, whole_model
 from meshinfer.cli.models import get_model, pull_by_agent, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.cli.settings_file import settings_of
@@ -22,8 +24,9 @@ from meshinfer.cli.stale_agent import warn_of_other_version
 from meshinfer.cli.streaming import Dials
 from meshinfer.cli.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
-from meshinfer.models.catalogue import alias_of, open_alias
+from meshinfer.models.catalogue import alias_of, is_alias, open_alias
 from meshinfer.models.pull import is_path
+from meshinfer.models.record_files import stamped, write_records
 from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.transport.home_lock import agent_runs, api_of
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
@@ -78,10 +81,14 @@ def _print_started(url: str, home: Path) -> None:
         err.print(Text(f"  {label:<14}", style="dim") + Text(text), soft_wrap=True)
 
 
+def is_home_agent(url: str, home: Path | None) -> bool:
+    return (api_of(home_or_default(home)) or "") == url.replace("//localhost:", "//127.0.0.1:")
+
+
 def provide_model(
     name: str, url: str, api_key: str, home: Path | None, *, must_fit: bool = False, form: str = ""
 ) -> str:
-    """The id of the model that `name` means. If the mesh lacks it, it is pulled to the node at `url`.
+    """The id of the model that `name` means, or the name of an own model. Missing weights are pulled to the node at `url`.
 
     With `must_fit`, a GGUF model that is larger than the mesh's memory is refused before its download. `form` is the form of
     a catalogue's model to pull, instead of the fastest one.
@@ -90,29 +97,47 @@ def provide_model(
         MeshinferError: the name is unknown or ambiguous, or the pull fails.
     """
     place = home_or_default(home)
-    is_own = (api_of(place) or "") == url.replace("//localhost:", "//127.0.0.1:")
-    held = mesh_model_ids(url, api_key)
-    if name not in held:  # a gap must not start a download
-        held += models_away(url, api_key)
+    is_own, names = is_home_agent(url, home), mesh_names(url, api_key)
     found = (
         {each.name: each.model_id for each in found_models() if not each.problem or each.name == name} if is_own else {}
     )
-    what = name if is_path(name) else model_to_get(name, held, found)
+    what = name if is_path(name) else name_to_get(name, names, found)
+    meant = None if is_path(name) else names.exact(what)
+    what = meant.model_id if meant else what
 
     def pull(what: str) -> str:
         if is_own:
-            return get_model(what, place, api_key, check_for_update=False, must_fit=must_fit).card.model_id
+            model_id = get_model(what, place, api_key, check_for_update=False, must_fit=must_fit).card.model_id
+            keep_name(what if what in found else name, model_id, names, place, api_key)
+            return model_id
         if is_path(what):
             raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
-        return pull_by_agent(url, api_key, {"model": what})
+        return pull_by_agent(url, api_key, {"model": what, "listed_as": _whole_or_alias(name, what)})
 
-    if (model := found.get(what, what)) not in held:
-        if alias := open_alias(name, what):
+    if (model := what if meant else found.get(what, what)) not in names.held:
+        if not meant and (alias := open_alias(name, what)):
             return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own)
         model = pull(what)
     if is_own:
         advise_if_slow(model, url, api_key, home)
-    return model
+    return meant.name if meant else model
+
+
+def keep_name(typed: str, model_id: str, before: ModelNames, home: Path, api_key: str) -> None:
+    """Let lists show a model under the name by which it was pulled. `before` are the names from before the pull."""
+    meant = before.exact(typed)
+    name = typed if meant and meant.own else _whole_or_alias(typed, model_id)
+    if records := before.after_pull(name, ModelId(model_id)):
+        with suppress(OSError, NoAgent):  # the model is stored, and has its id
+            write_records(home, stamped(records, before.records))
+            if url := api_of(home):
+                mesh_names(url, api_key)  # the agent reads new records before it responds
+
+
+def _whole_or_alias(typed: str, model_id: str) -> str:
+    """`typed` if it is a whole name of the model. Lists are not to show a path or a part of a name."""
+    meant = None if is_path(typed) else whole_model(typed, ModelNames([model_id]))
+    return typed if meant and meant.model_id == model_id else alias_of(model_id)
 
 
 def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
@@ -123,19 +148,19 @@ def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
     """
     if is_path(what):
         return what
+    names = home_names(home, api_key, [each.model_id for each in store_of(home).held()])
+    if (meant := names.exact(what)) and (meant.own or not (is_alias(what) or "/" in what)):
+        return meant.model_id
     if other := find_model(what):  # an alias also finds its forms, among which the pull has yet to choose
         return id_or_name(what) if open_alias(what, id_or_name(what)) and alias_of(other.model_id) else what
-    place = home_or_default(home)
-    held: list[str] = [each.model_id for each in store_of(home).held()]
-    if url := api_of(place):
-        held += mesh_model_ids(url, api_key)
     found = found_models()
     taken = {each.model_id for each in found}
-    others = [each for each in held if each not in taken or each == what]
+    others = [each for each in names.held if each not in taken or each == what]
     return model_to_get(what, others, [each.name for each in found], prefer_held=False)
 
 
 def preload(dials: Dials) -> None:
     """Load the model before the first question is typed."""
     with Steps() as steps:
-        Loader(dials.url, dials.api_key, dials.model).ready({"model_id": dials.model}, lambda _: True, steps.tell)
+        model_id = weights_of(dials.url, dials.api_key, dials.model)
+        Loader(dials.url, dials.api_key, model_id).ready({"model_id": model_id}, lambda _: True, steps.tell)

@@ -21,7 +21,11 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
-from meshinfer.cli.agent_lookup import agent_url, mesh_model_ids
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    home_names,
+    mesh_names,
+)
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -197,13 +201,13 @@ def _target(api: str | None, api_key: str, home: Path | None) -> _Target:
 
 def _cached_model(target: _Target, name: str) -> str:
     """Resolve `name` against the models of the mesh and of its caches."""
-    from meshinfer.cli.model_choice import model_among
+    from meshinfer.cli.model_choice import meant_among
 
     answer = get(target.url, target.api_key, "/cache") if target.url else _in_home(target.home)
     known = {each["model_id"] for node in answer["nodes"] for each in node["models"]}
-    known.update(mesh_model_ids(target.url, target.api_key) if target.url else ())
-    model_id = model_among(name, known)
-    if model_id not in known and "/" not in model_id:
+    names = mesh_names(target.url, target.api_key, known) if target.url else home_names(target.home, "", known)
+    model_id = meant_among(name, names).model_id
+    if model_id not in names.held and "/" not in model_id:
         raise UnknownModel(f"there is no cache of a model {name!r}", do="`meshinfer cache` shows the cached models")
     return model_id
 

@@ -33,7 +33,12 @@ import typer
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import post_and_wait
-from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    embedders,
+    meant_model,
+    model_capabilities,
+)
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.options import (
@@ -85,10 +90,11 @@ _Prompt = Annotated[
 _System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="System prompt.")]
 _MaxTokens = Annotated[int | None, typer.Option("--max-tokens", min=1, help="Maximum length of a response, in tokens.")]
 _Temperature = Annotated[
-    float,
+    float | None,
     typer.Option(
         "--temperature",
         min=0,
+        show_default="that of its Modelfile, or 0",
         help="0 selects greedy decoding, which suits small models. Reasoning models need about 0.6.",
     ),
 ]
@@ -132,7 +138,7 @@ def chat(
     prompt: _Prompt = None,
     system: _System = None,
     max_tokens: _MaxTokens = None,
-    temperature: _Temperature = 0.0,
+    temperature: _Temperature = None,
     context: ContextOption = None,
     concurrency: ConcurrencyOption = None,
     seed: _Seed = None,
@@ -151,8 +157,8 @@ def chat(
     options = _format_options(answer_format)
     url = agent_url(api, home)
     question = read_question(prompt or [])
-    dials = Dials(url, api_key, mesh_model(url, api_key, model), max_tokens, temperature, seed)
-    dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
+    dials = Dials(url, api_key, meant_model(url, api_key, model).name, max_tokens, temperature, seed)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive, prefers_greedy=True)
     if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
         reserve(dials, context, concurrency, kv_cache, engines)
     if dials.model in embedders(url, api_key):
@@ -174,7 +180,7 @@ def run(
     prompt: _Prompt = None,
     system: _System = None,
     max_tokens: _MaxTokens = None,
-    temperature: _Temperature = 0.0,
+    temperature: _Temperature = None,
     context: ContextOption = None,
     concurrency: ConcurrencyOption = None,
     seed: _Seed = None,
@@ -201,7 +207,7 @@ def run(
         model, url, api_key, home, must_fit=not experts_on_disk, form=form_for(engine, experts_on_disk)
     )
     dials = Dials(url, api_key, model, max_tokens, temperature, seed)
-    dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive, prefers_greedy=True)
     engines = engine_wishes(engine, experts_on_disk)
 
     def load_and_talk() -> None:

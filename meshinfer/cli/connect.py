@@ -8,7 +8,12 @@ import typer
 
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, model_capabilities, usable_context
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    meant_model,
+    model_capabilities,
+    usable_context,
+)
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 from meshinfer.system.programs import user_shell
@@ -41,7 +46,7 @@ def connect(
     from meshinfer.cli.launch import CODING_AGENTS, models_to_use, warn_of_short_context
 
     url = agent_url(api, home)
-    chosen = mesh_model(url, api_key, model) if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
+    chosen = meant_model(url, api_key, model).name if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
     context = usable_context(url, api_key, chosen) or AGENT_CONTEXT
     values = {"address": url, "model": chosen, "key": api_key or "unused", "context": str(context)}
     known = known.for_shell(user_shell())

@@ -10,9 +10,16 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
+from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, post
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids, usable_context
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    meant_model,
+    mesh_model_ids,
+    mesh_names,
+    usable_context,
+)
 from meshinfer.cli.load import cache_tokens, is_answering, is_embedder
 from meshinfer.cli.models import remove_model, store_of
 from meshinfer.cli.options import (
@@ -44,23 +51,25 @@ def list_usable(
     as_json: JsonOption = False,
 ) -> None:
     """List the models that need no download: those of the mesh, and those of Ollama, LM Studio and the hub's cache."""
-    rows = [row for row in _usable(home, api, api_key) if part.casefold() in row["id"].casefold()]
+    rows = [row for row in _usable(home, api, api_key) if part.casefold() in f"{row['id']} {row['name']}".casefold()]
     if as_json:
         print_json(rows)
         return
     table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",))
     for row in rows:
         where = printable(", ".join(row["where"]))
-        table.add_row(printable(row["id"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
+        table.add_row(printable(row["name"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
     out.print(table, crop=False)
     err.print(with_home("`meshinfer models list` also shows models to download.", home), style="dim", soft_wrap=True)
 
 
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.models.record_files import read_records
     from meshinfer.models.sources.other_stores import not_stored
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
-        return {"id": model, "digest": digest, "size_bytes": size_bytes, "where": where}
+        return {"id": model, "name": model, "digest": digest, "size_bytes": size_bytes, "where": where}
 
     rows: dict[str, dict[str, Any]] = {}
     if found := _instances(api, home, api_key):
@@ -69,13 +78,22 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
             where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
             rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
     if not api:
-        store = store_of(home)
-        for held in store.held():
+        for held in store_of(home).held():
             rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
-        for other in not_stored(store, reads_headers=False):
-            if not other.problem:
-                rows.setdefault(other.model_id, row(other.name, "", other.size_bytes, [other.program]))
-    return list(rows.values())
+    names = mesh_names(found[0], api_key, rows) if found else ModelNames(rows, read_records(home_or_default(home)))
+    for own in names.own_models():
+        rows.setdefault(own.model_id, row(own.model_id, "", 0, [f"no laptop has {own.model_id}"]))
+    listed = [
+        each | {"id": meant.name, "name": name}
+        for model_id, each in rows.items()
+        for name, meant in names.listed(ModelId(model_id)).items()
+        if meant.own or each["digest"]
+    ]
+    for other in () if api else not_stored(store_of(home), reads_headers=False):
+        if not other.problem and other.model_id not in names.held:
+            name = other.model_id if names.exact(other.name) else other.name  # that name is taken in the mesh
+            listed.append(row(name, "", other.size_bytes, [other.program]))
+    return listed
 
 
 def ps(
@@ -154,16 +172,17 @@ def show(
     template: Annotated[bool, typer.Option("--template", help="Print only the chat template.")] = False,
     parameters: Annotated[bool, typer.Option("--parameters", help="Print only the parameters.")] = False,
     modelfile: Annotated[bool, typer.Option("--modelfile", help="Print only the Modelfile.")] = False,
+    system: Annotated[bool, typer.Option("--system", help="Print only the system prompt.")] = False,
 ) -> None:
     """Show a model's architecture, size, context and capabilities. Starts the agent in the background if none runs."""
     from meshinfer.cli.autostart import provide_agent
 
-    asked = {"template": template, "parameters": parameters, "modelfile": modelfile, "json": as_json}
+    asked = {"template": template, "parameters": parameters, "modelfile": modelfile, "system": system, "json": as_json}
     chosen = [name for name, is_asked in asked.items() if is_asked]
     if len(chosen) > 1:
         raise typer.BadParameter(f"give only one of --{', --'.join(chosen)}")
     url = provide_agent(api, home, api_key)
-    model = mesh_model(url, api_key, model)
+    model = meant_model(url, api_key, model).name
     if as_json:
         print_json(post(url, api_key, "/api/show", {"model": model}))
     elif chosen:
@@ -205,6 +224,13 @@ def print_model(url: str, api_key: str, model: str) -> None:
         table.add_row(f"  {label}", printable(str(value)))
     if info.get("meshinfer.tool_call_format") == "unknown":
         table.add_row("  tool calls", "unknown format; the model is prompted for the common one")
+    if parent := details.get("parent_model"):
+        table.add_row("  weights", printable(parent.removesuffix(":latest")))
+    for name, _, value in (line.partition(" ") for line in shown.get("parameters", "").splitlines()):
+        if name != "num_ctx":
+            table.add_row(f"  {printable(name)}", printable(value))
+    if system := " ".join(shown.get("system", "").split()):
+        table.add_row("  system", printable(system if len(system) <= 60 else f"{system[:59]}…"))
     out.print(Text(model, style="bold"), table, sep="\n", crop=False)
 
 

@@ -16,7 +16,15 @@ import typer
 from meshinfer.api.clients import AGENT_TIMEOUT_MS, CLAUDE_VARIABLES, OPENCODE_TIMEOUTS, output_limit
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities, usable_context
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    embedders,
+    meant_model,
+    mesh_names,
+    model_capabilities,
+    usable_context,
+    weights_of,
+)
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
 from meshinfer.system.processes import replace_process
@@ -153,7 +161,7 @@ def launch(
         install = known.install.replace("npm ", "npm.cmd ", 1) if user_shell() == "powershell" else known.install
         raise _NotInstalled(f"{known.program} is not installed", do=f"install it with `{install}`")
     url = agent_url(api, home)
-    chosen = mesh_model(url, api_key, model) if model else _only_model(url, api_key, known)
+    chosen = meant_model(url, api_key, model).name if model else _only_model(url, api_key, known)
     served = _served(url, api_key, chosen, context)
     err.print(f"Starting {known.program} with {served.model} and a context of {served.context_tokens} tokens.")
     warn_of_short_context(known, url, api_key, served.model, served.context_tokens)
@@ -169,8 +177,10 @@ def models_to_use(url: str, api_key: str) -> list[str]:
     """The loaded language models, or all of the mesh if none is loaded."""
     instances = get(url, api_key, "/instance")["instances"]
     others = embedders(url, api_key)
-    loaded = sorted({each["model_id"] for each in instances if each["state"] != "broken"} - others)
-    return loaded or sorted({each["id"] for each in get(url, api_key, "/v1/models")["data"]} - others)
+    loaded = {each["model_id"] for each in instances if each["state"] != "broken"} - others
+    ids = loaded or {each.get("root", each["id"]) for each in get(url, api_key, "/v1/models")["data"]} - others
+    names = mesh_names(url, api_key)
+    return sorted(name for each in ids for name in (names.listed(each) if names.is_unlisted(each) else [each]))
 
 
 def warn_of_short_context(agent: CodingAgent, url: str, api_key: str, model: str, context_tokens: int) -> None:
@@ -222,7 +232,9 @@ def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
         return context is None or has_cache_for(placement, context, None)
 
     with Steps() as steps:
-        instance = Loader(url, api_key, model).ready({"model_id": model, "context": context}, suits, steps.tell)
+        instance = Loader(url, api_key, weights_of(url, api_key, model)).ready(
+            {"model_id": model, "context": context}, suits, steps.tell
+        )
     usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
     takes_images = "vision" in model_capabilities(url, api_key).get(model, ())
     return Served(url, api_key or "unused", model, min(context or usable, usable), takes_images)

@@ -1,6 +1,6 @@
-"""Resolves a full or partial model name for a command. Pure.
+"""Resolves a full or partial model name for a command.
 
-A full name always takes precedence over a partial match. Otherwise:
+A full name (`api/model_names.py`) always takes precedence over a partial match. Otherwise:
 
     chat, load, show, …   a part selects among the mesh's models
     run, plan             also among those that can be pulled, if no model of the mesh has it
@@ -12,11 +12,62 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from meshinfer.api.model_names import mesh_name, model_with_part
+from meshinfer.api.model_names import MeantModel, ModelNames, mesh_name, model_with_part
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import EDITIONS, KNOWN, KNOWN_EMBEDDERS, forms_named, in_held_form, parse_model_name
+from meshinfer.models.catalogue import (
+    EDITIONS,
+    KNOWN,
+    KNOWN_EMBEDDERS,
+    forms_named,
+    in_held_form,
+    is_alias,
+    parse_model_name,
+)
 from meshinfer.models.ollama_names import LATEST
+from meshinfer.models.sources.other_stores import find_model, found_models
+
+
+def whole_model(name: str, names: ModelNames) -> MeantModel | None:
+    """The model that the HTTP API would take for this name. It may search other programs' stores."""
+    return names.exact(name) or names.resolve(name, find_model(name))
+
+
+def meant_among(name: str, names: ModelNames, parts_of: Collection[str] | None = None) -> MeantModel:
+    """The model with this name, or else with this part in its name, or else the one that `name` stands for.
+
+    With `parts_of`, a part selects only among these weights and their own models.
+
+    Raises:
+        UnknownModel: it can mean several.
+    """
+    if meant := whole_model(name, names):
+        return meant
+    chosen = _with_part(name, _selectable(names, names.held if parts_of is None else parts_of))
+    return (chosen and names.exact(chosen)) or MeantModel(ModelId(id_or_name(name)))
+
+
+def name_to_get(name: str, names: ModelNames, elsewhere: Collection[str] = ()) -> str:
+    """As `model_to_get`, also for own models and for the names under which models were pulled."""
+    meant = names.exact(name)
+    return meant.name if meant else model_to_get(name, _selectable(names, names.held), elsewhere)
+
+
+def weights_to_get(name: str, names: ModelNames) -> str:
+    """The id of the weights that `run` would take."""
+    found = {each.name: each.model_id for each in found_models() if not each.problem}
+    chosen = name_to_get(name, names, found)
+    return meant.model_id if (meant := names.exact(chosen)) else found.get(chosen, chosen)
+
+
+def _selectable(names: ModelNames, model_ids: Collection[str]) -> list[str]:
+    own = (each.key for each in names.own_models() if each.model_id in model_ids)
+    return [*(each for each in model_ids if not names.is_unlisted(each)), *own]
+
+
+def _with_part(name: str, candidates: Collection[str]) -> str | None:
+    """An alias is the exact name of a model of the catalogue, and so never a part of another name."""
+    return None if is_alias(name) else model_with_part(name, candidates)
 
 
 def whole_name(name: str, held: Collection[str]) -> str | None:
@@ -36,7 +87,7 @@ def model_among(name: str, held: Collection[str]) -> str:
     Raises:
         UnknownModel: it can mean several.
     """
-    return whole_name(name, held) or model_with_part(name, held) or id_or_name(name)
+    return whole_name(name, held) or _with_part(name, held) or id_or_name(name)
 
 
 def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = (), *, prefer_held: bool = True) -> str:
@@ -61,9 +112,9 @@ def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = 
         model_id = parse_model_name(name, held) if forms_named(plain) else id_or_name(name)
         if found := _spelled(model_id.casefold(), held):
             return found
-        if prefer_held and EDITIONS.get(plain, 1) > 1:  # before it was an alias, it may have selected a model at hand
+        if prefer_held and EDITIONS.get(plain, 1) > 1:  # before it was an alias, it may have named a model at hand
             with suppress(UnknownModel):
-                found = whole_name(name, held) or model_with_part(name, held) or model_with_part(name, elsewhere)
+                found = whole_name(name, held) or whole_name(name, elsewhere)
         return found or model_id
     if found := whole_name(name, held):
         return found

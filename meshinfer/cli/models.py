@@ -25,7 +25,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
-from meshinfer.cli.agent_lookup import agent_url, model_capabilities, update_selected
+from meshinfer.cli.agent_lookup import agent_url, home_names, model_capabilities, update_selected
 from meshinfer.cli.cache import clear_in_home
 from meshinfer.cli.extras import offer_for_images, offering_extra
 from meshinfer.cli.options import (
@@ -216,19 +216,21 @@ def pull_model(
     If the agent runs and another node has the model, its files come from there. Those that Ollama, LM Studio or the hub's
     cache hold are not downloaded again. A stored model is replaced if its source has changed.
     """
-    from meshinfer.cli.autostart import model_to_pull
+    from meshinfer.cli.autostart import keep_name, model_to_pull
     from meshinfer.cli.forms import with_form
     from meshinfer.models.catalogue import alias_of, open_alias
 
     update_selected(None, home)
     place, meant = home_or_default(home), model_to_pull(what, home, api_key)
+    typed, names = as_id or what, home_names(home, api_key, [each.model_id for each in store_of(home).held()])
 
     def pull_one(what: str) -> None:
         if spread:
-            _spread(what, as_id, wheel, base, place, api_key, as_json=as_json)
+            keep_name(typed, _spread(what, as_id, wheel, base, place, api_key, as_json=as_json), names, place, api_key)
             return
         info = get_model(what, place, api_key, as_id=as_id, wheel=wheel, trust_code=trust_code, base=base)
         card, size = info.card, sum(file.size_bytes for file in info.files)
+        keep_name(typed, card.model_id, names, place, api_key)
         if as_json:
             print_json({"id": card.model_id, "digest": card.digest, "file_bytes": size, "layers": card.layer_count})
         else:
@@ -237,7 +239,7 @@ def pull_model(
             if card.vision and card.vision.extra not in _mesh_offer(api_of(place), api_key)[0]:
                 offer_for_images(card.model_id, card.vision.extra, place, api_key)
 
-    alias = open_alias(what, meant)
+    alias = "" if (known := names.exact(what)) and known.own else open_alias(what, meant)
     stored = store_of(home).manifest(ModelId(as_id or meant)) if alias else None
     if stored and as_id and alias_of(stored.origin) == alias:  # it keeps its form
         pull_one(stored.origin)
@@ -336,7 +338,7 @@ def _mesh_offer(api: str | None, api_key: str) -> tuple[set[str], int]:
 
 def _spread(
     what: str, as_id: str | None, wheel: Path | None, base: str, home: Path, api_key: str, *, as_json: bool
-) -> None:
+) -> str:
     """Let this home's agent bring a model to each node. What only this command can read is first stored here."""
     from meshinfer.api.model_names import mesh_name
     from meshinfer.models.catalogue import parse_model_name
@@ -360,6 +362,7 @@ def _spread(
         print_json({"id": model_id, "nodes": holders})
     else:
         out.print(f"{model_id} is on {', '.join(map(printable, holders))}.")
+    return model_id
 
 
 def pull_by_agent(url: str, api_key: str, wish: dict[str, Any]) -> str:

@@ -14,7 +14,11 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    mesh_model,
+    mesh_names,
+)
 from meshinfer.cli.load import cache_tokens, engine_wishes, is_embedder
 from meshinfer.cli.options import (
     ActivationsOption,
@@ -110,13 +114,13 @@ def plan(
     A model of the hub that no node has yet is planned from its config and the headers of its files.
     """
     from meshinfer.cli.forms import with_form
-    from meshinfer.cli.model_choice import model_to_get
+    from meshinfer.cli.model_choice import weights_to_get
     from meshinfer.models.catalogue import open_alias
     from meshinfer.planning.model_form import form_for
 
     url = agent_url(api, home)
-    held = mesh_model_ids(url, api_key)
-    typed, model = model, model_to_get(model, held)
+    known = mesh_names(url, api_key)
+    typed, model, held = model, weights_to_get(model, known), known.held
     topology = get(url, api_key, "/topology")["nodes"]
     loaded = get(url, api_key, "/instance")
     running = loaded["instances"]

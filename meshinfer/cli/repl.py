@@ -19,14 +19,21 @@ from pydantic import ValidationError
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
-from meshinfer.cli.agent_lookup import embedders, mesh_model_ids, usable_context
+from meshinfer.cli.agent_client import given, post
+from meshinfer.cli.agent_lookup import (
+    embedders,
+    mesh_names,
+    own_parameters,
+    usable_context,
+)
 from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
-from meshinfer.cli.model_choice import model_among
+from meshinfer.cli.model_choice import meant_among
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.prompt_images import readable_messages, user_message
 from meshinfer.cli.streaming import Dials, Message, reserve, show_answer, terminal_page
 from meshinfer.cli.terminal import Table, err, out, printable, show_error
+from meshinfer.models import modelfile
 from meshinfer.system.file_names import is_refused
 from meshinfer.system.files import write_atomically
 
@@ -51,14 +58,8 @@ HELP = (
     ("Ctrl-C", "Stop a response"),
 )
 PARAMETERS: Mapping[str, type] = {
-    **dict.fromkeys(("max_tokens", "min_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
-    **dict.fromkeys(("temperature", "top_p", "min_p", "typical_p", "top_n_sigma"), float),
-    **dict.fromkeys(("repeat_penalty", "presence_penalty", "frequency_penalty"), float),
-    **dict.fromkeys(("xtc_probability", "xtc_threshold", "dry_multiplier", "dry_base"), float),
-    **dict.fromkeys(("dry_allowed_length", "dry_penalty_last_n"), int),
-    **dict.fromkeys(("dry_sequence_breakers", "stop"), list),
-    "ignore_eos": bool,
-    "logit_bias": dict,
+    "max_tokens": int,
+    **{name: kind for name, kind in modelfile.PARAMETERS.items() if name not in {"num_predict", "think"}},
 }
 _OTHER_NAMES = {"num_predict": "max_tokens", "context": "num_ctx", "repetition_penalty": "repeat_penalty"}
 _KINDS: Mapping[type, str] = {
@@ -258,13 +259,16 @@ class Conversation:
         elif what == "parameters":
             table = Table("", "")
             values = {"temperature": dials.temperature, "seed": dials.seed, "max_tokens": dials.max_tokens}
-            for name, value in {**values, **dials.options}.items():
+            own = own_parameters(dials.url, dials.api_key, dials.model)
+            for name, value in {**values, **own, **given(**values), **dials.options}.items():
                 table.add_row(f"  {name}", "default" if value is None else json.dumps(value, ensure_ascii=False))
             out.print(table, crop=False)
         elif what == "template":
             print_field(dials.url, dials.api_key, dials.model, "template")
         elif what == "system":
             texts = [each["content"] for each in self.messages if each["role"] == "system"]
+            with suppress(MeshinferError):
+                texts = texts or [post(dials.url, dials.api_key, "/api/show", {"model": dials.model}).get("system", "")]
             out.print(printable("\n".join(texts)) or "There is no system prompt.", soft_wrap=True)
         else:
             raise BadInput(f"cannot show {what!r}", expected="info, parameters, system or template")
@@ -275,9 +279,10 @@ class Conversation:
 
     def _model(self, name: str) -> None:
         if name:
-            held = self._models()
-            model = model_among(name, held)
-            if model not in held:
+            names = mesh_names(self.dials.url, self.dials.api_key)
+            meant = meant_among(name, names)
+            model = meant.name
+            if meant.model_id not in names.held and not meant.found:
                 raise UnknownModel(
                     f"the mesh has no model {name!r}", do=f"/list shows its models; `meshinfer pull {name}` gets one"
                 )
@@ -321,7 +326,8 @@ class Conversation:
         _say(f"Continuing {name} with {saved.model}, after {len(saved.messages)} messages.")
 
     def _models(self) -> list[str]:
-        return sorted(mesh_model_ids(self.dials.url, self.dials.api_key))
+        names = mesh_names(self.dials.url, self.dials.api_key)
+        return sorted(name for model_id in names.held for name in names.listed(model_id))
 
     def _saved_names(self) -> list[str]:
         return sorted(path.stem for path in self._saved.glob("*.json"))

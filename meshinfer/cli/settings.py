@@ -287,11 +287,15 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
     """
     if not names:
         return []
-    from meshinfer.cli.model_choice import id_or_name, model_among
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.cli.model_choice import meant_among
+    from meshinfer.cli.options import home_or_default
     from meshinfer.models.catalogue import ALL_KNOWN
+    from meshinfer.models.record_files import read_records
 
     held = _held(home)
-    models = list(dict.fromkeys(parse_model_id(model_among(id_or_name(name), held)) for name in names))
+    here = ModelNames(held, read_records(home_or_default(home)))
+    models = list(dict.fromkeys(parse_model_id(meant_among(name, here).model_id) for name in names))
     known = {*held, *(each.model_id for each in ALL_KNOWN)}
     for model in models:
         if model not in known:

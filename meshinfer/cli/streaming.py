@@ -13,12 +13,13 @@ import threading
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
+from meshinfer.cli.agent_lookup import own_parameters, weights_of
 from meshinfer.cli.load import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.progress import loading_text, waiting_text
 from meshinfer.cli.terminal import Steps, err, out, printable
@@ -33,6 +34,7 @@ REPAIR = (
 
 # mlx_lm.generate has the same limit. Models without a chat template seldom end by themselves.
 CONTINUATION_TOKENS = 100
+_OF_SAMPLING = {"temperature", "top_k", "top_p", "min_p", "typical_p", "top_n_sigma", "xtc_probability", "seed"}
 
 Message = dict[str, Any]
 """As in OpenAI's API. With images, its content is a list of parts."""
@@ -133,6 +135,8 @@ class Dials:
     """Further fields of the request, such as `top_p`."""
     keep_alive_seconds: float | None = None
     """How long the model stays loaded after a response. None: use its nodes' settings."""
+    prefers_greedy: bool = False
+    """Decode greedily unless `temperature` or the model's Modelfile says how to sample."""
 
     def body(self, messages: list[Message]) -> dict[str, Any]:
         return self._body({"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "auto"})
@@ -160,7 +164,7 @@ def reserve(
     `engines` are the user's `engine_wishes`.
     """
     engines = engines or {}
-    running = instances_of(dials.url, dials.api_key, dials.model)
+    running = instances_of(dials.url, dials.api_key, weights_of(dials.url, dials.api_key, dials.model))
     in_format = [each["placement"] for each in running if has_format(each["placement"], kv_cache)]
     if any(has_cache_for(each, context, concurrency) and has_engine(each, engines) for each in in_format):
         return
@@ -259,6 +263,9 @@ def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
     Raises:
         MeshinferError: the agent reported an error, or the connection to it failed.
     """
+    if dials.prefers_greedy and dials.temperature is None:
+        samples = own_parameters(dials.url, dials.api_key, dials.model).keys() & _OF_SAMPLING
+        dials = dials if samples else replace(dials, temperature=0.0)
     answer = _answer_or_continuation(dials, messages, page)
     try:
         keep_loaded(dials)
@@ -342,11 +349,13 @@ def _show_waiting(dials: Dials) -> Generator[Callable[[], None]]:
 def _current_state(dials: Dials) -> str:
     try:
         found = get(dials.url, dials.api_key, "/instance")
+        is_ready = all(each["state"] == "ready" for each in found["instances"]) and "waiting_for" not in found
+        model_id = dials.model if is_ready else weights_of(dials.url, dials.api_key, dials.model)
     except MeshinferError:
         return f"asking {dials.model} …"  # the request itself will report the error
-    if waiting := waiting_text(dials.model, found.get("waiting_for", ())):
+    if waiting := waiting_text(model_id, found.get("waiting_for", ())):
         return f"{waiting} …"
     for instance in found["instances"]:
-        if instance["model_id"] == dials.model and instance["state"] != "ready":
+        if instance["model_id"] == model_id and instance["state"] != "ready":
             return loading_text(instance, dials.url, dials.api_key)
     return f"asking {dials.model} …"

@@ -11,7 +11,12 @@ import typer
 from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import delete, get
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    mesh_model,
+    mesh_model_ids,
+    mesh_names,
+)
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -42,18 +47,20 @@ def unload(
     verbose: VerboseOption = False,
 ) -> None:
     """Free a model's memory on all nodes. Its running responses end, its files stay."""
-    from meshinfer.cli.model_choice import model_among, whole_name
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.cli.model_choice import meant_among, whole_model
+    from meshinfer.models.catalogue import is_alias
 
     url = agent_url(api, home, updates=False)  # a restart would unload the other models too
     instances = get(url, api_key, "/instance")["instances"]
     loaded = [each["model_id"] for each in instances]
-    # The whole name of a model that is not loaded must not select a loaded one of which it is a part.
-    stored = mesh_model_ids(url, api_key) if loaded and model not in loaded else []
-    model = (
-        model
-        if model in stored
-        else whole_name(model, loaded) or whole_name(model, stored) or model_among(model, loaded)
-    )
+    if model not in loaded:
+        names = mesh_names(url, api_key, loaded)
+        # An alias means its loaded form, and `llama3.2` its loaded size.
+        among_loaded = ModelNames(loaded, names.records)
+        meant = among_loaded.exact(model) if is_alias(model) and model not in names.held else None
+        meant = meant or names.exact(model) or whole_model(model, among_loaded) or meant_among(model, names, loaded)
+        model = meant.model_id
     found = [
         each["instance_id"]
         for each in instances

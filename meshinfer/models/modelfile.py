@@ -64,7 +64,7 @@ _KINDS: Mapping[type, str] = {int: "a whole number", float: "a number", bool: "t
 _SPACE = r"[^\S\n]"
 _SKIPPED = re.compile(r"(?:[\s\ufeff\u200b\x1a]|#.*)*")
 _START = re.compile(
-    rf"(?:(parameter|message){_SPACE}+([^\s=]+)(?:{_SPACE}*={_SPACE}*(?=[^\s=]))?|([a-z]+(?=\")|\S+)){_SPACE}*",
+    rf"(?:(parameter|message){_SPACE}+([^\s=]+)(?:=|{_SPACE}+={_SPACE}+(?=\S))?|([a-z]+(?=\")|\S+)){_SPACE}*",
     re.IGNORECASE,
 )
 _LINE_END = rf"(?={_SPACE}*$|{_SPACE}+#)"

@@ -28,11 +28,12 @@ from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
+from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.api.sse import CONTENT_TYPE, data_event
-from meshinfer.base.ids import InstanceId
+from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json
@@ -106,6 +107,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float) 
         "members": _members(backend.members(), clock_offset),
         "instances": {one.instance_id: instance_to_json(one, topology) for one in instances},
         "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
+        "own_models": _own_models(ModelNames((), backend.registry.records)),
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings()},
         "requests": {one.request_id: one.to_json(clock_offset) for one in requests.all()},
@@ -135,6 +137,17 @@ def _node(card: NodeCard, staying: Container[InstanceId]) -> dict[str, Any]:
     usable = card.memory_usable_bytes + sum(each.usable_bytes for each in card.pools)
     room = max(0, usable - kept - card.runner_overhead_bytes)
     return {**card_to_json(card), "model_room_bytes": room}
+
+
+def _own_models(names: ModelNames) -> dict[str, Any]:
+    return {
+        each.key: {
+            "model_id": each.model_id,
+            "hides_weights": names.is_unlisted(each.model_id),
+            "deletes_weights": names.after_removal(MeantModel(ModelId(each.model_id), each))[1],
+        }
+        for each in names.own_models()
+    }
 
 
 def _links(topology: Topology) -> dict[str, Any]:

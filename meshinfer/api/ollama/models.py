@@ -139,7 +139,7 @@ class OllamaModelsApi(Endpoints):
             raise not_in_mesh(model_id, held)
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
-        template, tools = await trio.to_thread.run_sync(_templates, directory)
+        template, tools = await trio.to_thread.run_sync(chat_templates, directory)
         is_unknown = await trio.to_thread.run_sync(
             _has_unknown_calls, directory, tools or template, abandon_on_cancel=True, limiter=self._template_checks
         )
@@ -164,7 +164,7 @@ class OllamaModelsApi(Endpoints):
         body = await read_json_object(request, _MAX_BODY_BYTES)
         chosen = await form_to_pull(self._backend, self._settings, _name_in(body))
         model_id = chosen.model_id if chosen else model_to_pull(self._backend, _name_in(body))
-        form: dict[str, Any] = {"line": _progress, "last": {"status": "success"}, "error_body": ollama_body}
+        form: dict[str, Any] = {"line": progress_line, "last": {"status": "success"}, "error_body": ollama_body}
         form["afterwards"] = [name_keeper(self._backend, _name_in(body))]
         stream = body.get("stream") is not False
         return follow_pull(
@@ -235,7 +235,7 @@ def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> 
     return total
 
 
-def _templates(directory: Path) -> tuple[str, str]:
+def chat_templates(directory: Path) -> tuple[str, str]:
     """The chat template of a model, and the one for conversations with tools if it has another one."""
     sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
     return sources.chat or "", sources.tools or ""
@@ -250,7 +250,7 @@ def _note(_pull: Pull, note: str) -> dict[str, Any]:
     return {"status": note}
 
 
-def _progress(pull: Pull) -> dict[str, Any]:
+def progress_line(pull: Pull) -> dict[str, Any]:
     progress = pull.progress
     if not progress.total_bytes:
         return {"status": progress.what}

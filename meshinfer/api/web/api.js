@@ -36,7 +36,7 @@ export async function send(method, path, body, signal) {
   const error = content?.error;
   if (response.status === 401) for (const listener of signedOut) listener();
   throw new ApiError(
-    error?.message ?? `The request failed with status ${response.status}.`,
+    (typeof error === "string" ? error : error?.message) ?? `The request failed with status ${response.status}.`,
     response.status,
     error?.code,
     content,

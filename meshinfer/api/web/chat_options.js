@@ -3,11 +3,14 @@
 import { shortModel } from "./format.js";
 import { html, useEffect, useRef } from "./html.js";
 import { Icon } from "./icons.js";
-import { can, capabilitiesOf, useLive } from "./live.js";
+import { can, capabilitiesOf, liveState, useLive } from "./live.js";
 
-/** Those of `models` that generate text. */
+/** Those of `models` that generate text, and the own models on them. */
 export function chatModels(models) {
-  return Object.fromEntries(Object.entries(models).filter(([id]) => can(id, "completion")));
+  const own = Object.entries(liveState().own_models).filter(([, one]) => models[one.model_id]);
+  const listed = Object.entries(models).filter(([id]) => !own.some(([, one]) => one.model_id === id && one.hides_weights));
+  const named = own.map(([name, one]) => [name, { ...models[one.model_id], model_id: name }]);
+  return Object.fromEntries([...listed, ...named].filter(([id]) => can(id, "completion")));
 }
 
 /** The model that is chosen at first: one that is loaded, else the smallest. */

@@ -24,6 +24,7 @@ let state = {
   members: {},
   instances: {},
   models: {},
+  own_models: {},
   pulls: {},
   requests: {},
   warnings: {},
@@ -59,9 +60,14 @@ export function nodeTime() {
   return Date.now() / 1000 + clockOffset;
 }
 
+/** The id under which a model is stored and loaded. It differs only for an own model. */
+export function weightsOf(model) {
+  return state.own_models[model]?.model_id ?? model;
+}
+
 /** What a model does, such as `completion`, `vision`, `embedding` or `rerank`. Empty if that is unknown. */
 export function capabilitiesOf(model) {
-  return capabilities.get(model)?.names ?? [];
+  return capabilities.get(weightsOf(model))?.names ?? [];
 }
 
 /** True also if that is unknown: the node then rejects what the model cannot do. */

@@ -6,7 +6,7 @@ import { sizeOf } from "./files.js";
 import { bytes, count, listed, percent, seconds, shortModel, speed } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { nodeName, useLive } from "./live.js";
+import { nodeName, useLive, weightsOf } from "./live.js";
 import { Problem, retries } from "./problem.js";
 import { lostFrom, Route } from "./route.js";
 import { Thumbnails } from "./thumbnails.js";
@@ -91,11 +91,11 @@ function Waiting({ message }) {
   const { requests, instances } = useLive();
   // The stream itself is silent for its first seconds (docs/reference/http-api.md).
   const own = Object.values(requests)
-    .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === message.model)
+    .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === weightsOf(message.model))
     .sort((one, other) => other.started - one.started)[0];
   const phase = message.phase || (own?.waits_for && `Waiting for ${own.waits_for}`) || PHASES[own?.phase] || "Waiting for the first token";
   const done = message.phase ? message.done : (own?.phase_done ?? 0);
-  const instance = Object.values(instances).find((one) => one.model_id === message.model);
+  const instance = Object.values(instances).find((one) => one.model_id === weightsOf(message.model));
   const where = instance && phase === PHASES.loading ? ` on ${placesOf(instance)}` : "";
   const cause = message.isFailover ? `${left(lostFrom(message))}. ` : "";
   const outlook = message.isAwaiting ? "The response is paused and will resume by itself." : `${cause}The response will resume shortly.`;

@@ -3,11 +3,11 @@
 import { layerSpan, listed } from "./format.js";
 import { html } from "./html.js";
 import { joinedSeats } from "./layers.js";
-import { colourOfName, liveState, lostNodes, nodeName } from "./live.js";
+import { colourOfName, liveState, lostNodes, nodeName, weightsOf } from "./live.js";
 
 /** `[{name, layers}]` of the model's pipeline as it is now. null if it is not ready, or if replicas leave that open. */
 export function currentRoute(model) {
-  const [instance, replica] = Object.values(liveState().instances).filter((one) => one.model_id === model);
+  const [instance, replica] = Object.values(liveState().instances).filter((one) => one.model_id === weightsOf(model));
   if (instance?.state !== "ready" || replica) return null;
   return joinedSeats(instance.seats).map((seat) => ({ name: nodeName(seat.node_id), layers: layerSpan(seat) }));
 }

@@ -13,7 +13,8 @@ from pathlib import Path
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.model_choice import model_among
+from meshinfer.cli.agent_lookup import home_names
+from meshinfer.cli.model_choice import meant_among
 from meshinfer.cli.models import store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.models.catalogue import not_in_mesh
@@ -76,7 +77,7 @@ def _running(api: str | None, home: Path | None, api_key: str) -> str | None:
 @contextmanager
 def _started(model: ModelId, home: Path, api_key: str, tell: Callable[[str], None]) -> Generator[Agent]:
     held = [each.model_id for each in store_of(home).held()]
-    if (meant := model_among(model, held)) not in held:
+    if (meant := meant_among(model, home_names(home, api_key, held)).model_id) not in held:
         raise not_in_mesh(ModelId(meant), held)
     tell("starting an agent …")
     make_home(home)

@@ -1,0 +1,171 @@
+"""Creates and copies own models: names with settings, on weights that they share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Literal
+
+import trio
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+
+from meshinfer.api.admin.models import delete_model, form_to_pull, model_to_pull
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.errors import BadParameter, UnsupportedParameter, ollama_body
+from meshinfer.api.model_defaults import check_modelfile, checked_parameters
+from meshinfer.api.model_lookup import known_model, model_to_run, name_keeper, names_in, taken
+from meshinfer.api.model_names import MeantModel, own_name
+from meshinfer.api.ollama.models import chat_templates, progress_line
+from meshinfer.api.request_fields import MAX_MESSAGES, ModelName, Tolerant, refuse_misspelt, without_nulls
+from meshinfer.api.response import ProgressLines
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.sampling_options import supported_sampling
+from meshinfer.api.spec.endpoints import JSON, LINES
+from meshinfer.api.validation import validated
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.base.ids import ModelId
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import not_in_mesh
+from meshinfer.models.modelfile import UNUSED_PARAMETERS, Modelfile, parse_modelfile
+from meshinfer.models.sources.choice import is_path
+from meshinfer.serving.model_files.pulls import Pull
+from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
+
+_MAX_BODY_BYTES = 2 * 1024 * 1024
+_USE_COMMAND = "run `meshinfer create NAME -f Modelfile` on the laptop that has the files"
+_REFUSED: Mapping[str, str] = {
+    **dict.fromkeys(("files", "path"), _USE_COMMAND),
+    "adapters": "run `meshinfer pull ADAPTER --base MODEL --as NAME`, and create the model from NAME",
+    **dict.fromkeys(("quantize", "quantization"), "create the model from a quantised one, such as owner/name:Q4_K_M"),
+    **dict.fromkeys(("renderer", "parser", "remote_host"), "leave it out"),
+}
+"""Fields of Ollama that would make another model, with the remedy."""
+
+
+class _Example(Tolerant):
+    role: Literal["system", "user", "assistant"]
+    content: str = ""
+    images: list[Any] = Field(default=[], max_length=0)
+    tool_calls: list[Any] = Field(default=[], max_length=0)
+
+
+class _CreateBody(Tolerant):
+    model: ModelName
+    base: str = Field(default="", alias="from", max_length=256)
+    system: str = ""
+    parameters: dict[str, Any] = Field(default_factory=dict[str, Any])
+    """Ollama's options, and `think`."""
+    think: bool | str | None = None
+    messages: list[_Example] = Field(default=[], max_length=MAX_MESSAGES, fail_fast=True)
+    license: str | list[str] = ""
+    template: str = ""
+    """Only the model's own is accepted."""
+    modelfile: str = ""
+    """The text of a Modelfile. The other fields replace its values."""
+    stream: bool = True
+
+
+class _CopyBody(Tolerant):
+    source: ModelName
+    destination: ModelName
+
+
+class OwnModelsApi(Endpoints):
+    """POST /api/create and /api/copy."""
+
+    def __init__(self, backend: Backend, settings: Settings) -> None:
+        self._backend, self._settings = backend, settings
+
+    @route("POST", "/api/create", body=_CreateBody, media_types=(JSON, LINES))
+    async def _create(self, request: Request) -> Any:
+        """Give a model another name, with a system prompt and parameters. It is pulled if the mesh lacks it."""
+        body, wanted = await trio.to_thread.run_sync(_parse, await read_json_object(request, _MAX_BODY_BYTES))
+        name, pulls = own_name(body.model), list[Pull]()
+        notes = [{"status": note} for note in wanted.notes if body.stream]
+
+        async def job() -> None:
+            known = await known_model(self._backend, wanted.base)
+            base = await (taken(self._backend, known) if known else self._pulled(wanted.base, pulls))
+            await self._check_template(body.template, base.model_id)
+            await self._define(name, base.model_id, wanted.settings.over(base.settings))
+
+        return ProgressLines(
+            job,
+            lambda: progress_line(pulls[0]) if pulls else {"status": f"creating {name}"},
+            {"status": "success", **({"warnings": wanted.notes} if wanted.notes else {})},
+            error_body=ollama_body,
+            status_wait_seconds=self._settings.api_first_token_wait_seconds if body.stream else math.inf,
+            has_begun=lambda: body.stream and any(pull.progress.total_bytes for pull in pulls),
+            notes=lambda: [notes.pop(0) for _ in tuple(notes)],
+        )
+
+    @route("POST", "/api/copy", body=_CopyBody, media_types=())
+    async def _copy(self, request: Request) -> Response:
+        """Give a model another name, with the same settings."""
+        body = validated(_CopyBody, await read_json_object(request, _MAX_BODY_BYTES))
+        name, source = own_name(body.destination), await model_to_run(self._backend, body.source)
+        names = names_in(self._backend)
+        if not source.own and source.model_id not in names.held:
+            raise not_in_mesh(source.model_id, names.held)
+        if name.casefold() != source.name.casefold():
+            await self._define(name, source.model_id, source.settings)
+        return Response()
+
+    async def _pulled(self, name: str, pulls: list[Pull]) -> MeantModel:
+        chosen = await form_to_pull(self._backend, self._settings, name)
+        model_id = chosen.model_id if chosen else model_to_pull(self._backend, name)
+        async with self._backend.pulls.follow(model_id, chosen=chosen) as pull:
+            pull.afterwards.append(name_keeper(self._backend, name))
+            pulls.append(pull)
+            await pull.wait()
+        return MeantModel(pull.model_id)
+
+    async def _check_template(self, template: str, model_id: ModelId) -> None:
+        """Programs that edit a model send back the template that `/api/show` gave them."""
+        if template:
+            own, _ = await trio.to_thread.run_sync(chat_templates, await self._backend.text_directory(model_id))
+            if template.strip() != own.strip():
+                what = "'template' is not supported: each model has its own"
+                raise UnsupportedParameter("template", what, do="leave it out")
+
+    async def _define(self, name: str, model_id: ModelId, settings: ModelSettings) -> None:
+        names = names_in(self._backend)
+        if other := next(
+            (each for each in names.held if each.casefold() == name.casefold() and each != model_id), None
+        ):
+            raise Refused(f"{other} is the id of other weights", do=f"choose another name, or delete {other} first")
+        before = names.exact(name)
+        await self._backend.registry.put([ModelRecord(OWN, name, model_id, settings=settings)])
+        if before and names.is_unlisted(before.model_id) and not names_in(self._backend).own_models(before.model_id):
+            with suppress(MeshinferError):  # weights that are in use stay, and are listed again
+                await delete_model(self._backend, before.model_id)
+
+
+def _parse(sent: Mapping[str, Any]) -> tuple[_CreateBody, Modelfile]:
+    given = without_nulls({**sent, "model": sent.get("model") or sent.get("name")})  # `name` is the legacy field
+    for field, remedy in _REFUSED.items():
+        if given.get(field) and not (field == "path" and given.get("modelfile")):
+            raise UnsupportedParameter(field, f"'{field}' is not supported", do=remedy)
+    refuse_misspelt(given, (*_CreateBody.model_fields, "from"), foreign={"options": "parameters"})
+    body = validated(_CreateBody, given)
+    file = parse_modelfile(body.modelfile) if body.modelfile else Modelfile("", ModelSettings())
+    check_modelfile(file)
+    if not (base := body.base or file.base):
+        raise BadParameter("from", "'from' is missing", expected="the name of a model")
+    if is_path(base) or base.startswith("@"):
+        raise BadInput(f"{file.places.get('FROM', 'from')}: {base[:256]} is a file", do=_USE_COMMAND)
+    supported_sampling(body.parameters, (), "parameters")  # refuses other samplers unless they are off
+    parameters = without_nulls({"think": body.think, **body.parameters})
+    unused = [f"{name} is not applied: {UNUSED_PARAMETERS[name]}." for name in parameters if name in UNUSED_PARAMETERS]
+    settings = ModelSettings(
+        body.system,
+        checked_parameters({name: value for name, value in parameters.items() if name not in UNUSED_PARAMETERS}),
+        tuple((each.role, each.content) for each in body.messages),
+        body.license if isinstance(body.license, str) else "\n".join(body.license),
+    )
+    return body, replace(file, base=base, settings=settings.over(file.settings), notes=(*file.notes, *unused))

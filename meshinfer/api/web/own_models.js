@@ -1,0 +1,83 @@
+// Own models: names with a system prompt and parameters, on weights that the mesh has.
+
+import { call } from "./api.js";
+import { chatWith } from "./chat.js";
+import { shortModel } from "./format.js";
+import { html, useState } from "./html.js";
+import { Icon } from "./icons.js";
+import { can, useLive } from "./live.js";
+import { Problem, useAction } from "./problem.js";
+
+const THINKING = { "": "model default", true: "on", false: "off", low: "low", medium: "medium", high: "high", max: "max" };
+
+export function OwnModels() {
+  const { own_models: own, models } = useLive();
+  const [isOpen, setOpen] = useState(false);
+  const ids = Object.keys(models).sort();
+  const from = ids.find((id) => can(id, "completion")) ?? ids[0];
+  if (!from && Object.keys(own).length === 0) return null;
+  return html`<section>
+    <h2>Your own models</h2>
+    <p class="hint">A name with its own system prompt and parameters, for every laptop and program. It takes no space.</p>
+    <ul class="cards">${Object.keys(own).sort().map((name) => html`<${Own} key=${name} name=${name} weights=${own[name].model_id} />`)}</ul>
+    ${isOpen ? html`<div class="card"><${Form} start=${{ from }} onDone=${() => setOpen(false)} /></div>` : from && html`<button type="button" onClick=${() => setOpen(true)}><${Icon} name="plus" />Create a model …</button>`}
+  </section>`;
+}
+
+function Own({ name, weights }) {
+  const { own_models: own, models } = useLive();
+  const [edited, setEdited] = useState(null);
+  const { run, busy, failure } = useAction();
+  const path = name.split("/").map(encodeURIComponent).join("/");
+  const edit = (model) => () =>
+    run(async () => {
+      const [{ system, messages, license }, listed] = await Promise.all([call("POST", "api/show", { model: name }), call("GET", `v1/models/${path}`)]);
+      setEdited({ model, from: weights, system, messages, license, parameters: listed.meshinfer.parameters });
+    });
+  const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""} on all nodes?`) && run(() => call("DELETE", `models/${path}`));
+  return html`<li class="card own-model">
+    <h3>${name}</h3>
+    <p class="hint">${models[weights] ? `Uses the weights of ${shortModel(weights)}` : `No node has its weights, ${weights}`}</p>
+    <div class="row actions">
+      ${models[weights] && can(weights, "completion") && html`<a class="button" href=${chatWith(name)}><${Icon} name="chat" />Chat</a>`}
+      <button type="button" disabled=${busy || edited} onClick=${edit(name)}>Edit …</button>
+      <button type="button" disabled=${busy || edited} onClick=${edit("")}>Duplicate …</button>
+      <button type="button" class="quiet" disabled=${busy} aria-label=${`Delete ${name}`} onClick=${remove}><${Icon} name="trash" />Delete</button>
+    </div>
+    <${Problem} ...${failure} model=${name} />
+    ${edited && html`<${Form} start=${edited} onDone=${() => setEdited(null)} />`}
+  </li>`;
+}
+
+/** `start` has fields of /api/create. Those that the form does not show stay as they are. */
+function Form({ start, onDone }) {
+  const { own_models: own, models } = useLive();
+  const { temperature = "", think = "", ...others } = start.parameters ?? {};
+  const [values, setValues] = useState({ model: start.model ?? "", from: start.from, system: start.system ?? "", temperature: `${temperature}`, think: `${think}` });
+  const { run, busy, failure } = useAction();
+  const field = (name) => ({ value: values[name], onInput: ({ target: { value } }) => setValues((before) => ({ ...before, [name]: value })) });
+  const save = (event) => {
+    event.preventDefault();
+    const { model, from, system } = values;
+    const taken = Object.keys(own).find((name) => name.toLowerCase() === model.trim().toLowerCase().replace(/:latest$/, ""));
+    if (taken && !start.model && !confirm(`Replace ${taken}?`)) return;
+    const parameters = { ...others };
+    if (values.temperature) parameters.temperature = Number(values.temperature);
+    if (values.think) parameters.think = { true: true, false: false }[values.think] ?? values.think;
+    run(() => call("POST", "api/create", { ...start, model, from, system, parameters, stream: false }).then(onDone));
+  };
+  return html`<form class="own-form" onSubmit=${save}>
+    <label>Name<input required readonly=${Boolean(start.model)} placeholder="clerk" autocapitalize="off" spellcheck=${false} ...${field("model")} /></label>
+    <label>Weights<select ...${field("from")}>${Object.keys(models).sort().map((id) => html`<option key=${id} value=${id}>${id}</option>`)}</select></label>
+    <label class="wide">System prompt<textarea rows="4" dir="auto" placeholder="You answer for the town library." ...${field("system")} /></label>
+    <label>Temperature<input type="number" min="0" max="10" step="any" placeholder="model default" ...${field("temperature")} /></label>
+    <label>Thinking<select ...${field("think")}>${Object.entries(THINKING).map(([value, label]) => html`<option key=${value} value=${value}>${label}</option>`)}</select></label>
+    <div class="wide">
+      <div class="row actions">
+        <button class="primary" disabled=${busy}>Save</button>
+        <button type="button" class="quiet" onClick=${onDone}>Cancel</button>
+      </div>
+      <${Problem} error=${failure?.error} fix=${false} />
+    </div>
+  </form>`;
+}

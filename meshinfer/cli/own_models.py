@@ -1,0 +1,132 @@
+"""`meshinfer create` and `cp`: names with their own settings, on existing weights."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshinfer.base.decoding import decode_text
+from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.ids import digest_hex
+from meshinfer.cli.agent_client import delete, open_stream, post_and_wait
+from meshinfer.cli.agent_lookup import meant_model
+from meshinfer.cli.models import get_model, store_of
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelArgument, home_or_default
+from meshinfer.cli.terminal import err, printable
+from meshinfer.system.file_names import typed_path
+
+if TYPE_CHECKING:
+    from meshinfer.models.modelfile import Modelfile
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+_MAX_FILE_BYTES = 1024 * 1024
+
+_NewName = Annotated[str, typer.Argument(metavar="NAME", help="The new name, such as `clerk` or `clerk:v2`.")]
+
+
+def create(
+    name: _NewName,
+    file: Annotated[
+        str, typer.Option("--file", "-f", metavar="FILE", help="The Modelfile; `-` reads standard input.")
+    ] = "Modelfile",
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+) -> None:
+    """Create a model from a Modelfile: a system prompt and parameters on existing weights. Every laptop knows it."""
+    from meshinfer.api.model_names import own_name
+    from meshinfer.cli.autostart import is_home_agent, provide_agent, provide_model
+    from meshinfer.models.sources.local_files import blob_digest
+
+    name = own_name(name)
+    modelfile, folder = _read(file)
+    for note in modelfile.notes:
+        err.print(printable(note), style="yellow", markup=False, soft_wrap=True)
+    path = _path_in(modelfile, folder)
+    url, is_new = provide_agent(api, home, api_key), False
+    try:
+        if path and is_home_agent(url, home) and not blob_digest(path):
+            base, is_new = _store(path, home_or_default(home), api_key)
+        else:
+            base = provide_model(str(path or modelfile.base), url, api_key, home)
+    except (BadInput, UnknownModel) as error:
+        raise BadInput(f"{modelfile.places['FROM']}: {error.what}", expected=error.expected, do=error.do) from error
+    settings = modelfile.settings
+    messages = [{"role": role, "content": content} for role, content in settings.messages]
+    wish = {"system": settings.system, "parameters": settings.parameters, "license": settings.license}
+    post_and_wait(
+        url, api_key, "/api/create", wish | {"model": name, "from": base, "messages": messages, "stream": False}
+    )
+    if is_new:  # this only unlists the weights: they then go with the last name that needs them
+        delete(url, api_key, f"/models/{base}")
+    err.print(printable(f"Created {name} from {path or base}."), markup=False, soft_wrap=True)
+
+
+def copy(
+    model: ModelArgument, name: _NewName, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = ""
+) -> None:
+    """Give a model another name, such as one that a program insists on. This takes no space."""
+    from meshinfer.api.model_names import own_name
+    from meshinfer.cli.autostart import provide_agent
+
+    name, url = own_name(name), provide_agent(api, home, api_key)
+    source = meant_model(url, api_key, model).name
+    with open_stream(url, api_key, "POST", "/api/copy", {"source": source, "destination": name}):  # it has no body
+        err.print(f"Copied {source} to {name}.", soft_wrap=True)
+
+
+def _read(file: str) -> tuple[Modelfile, Path]:
+    """The checked Modelfile, and the folder in which its relative paths begin."""
+    from meshinfer.api.model_defaults import check_modelfile
+    from meshinfer.models.modelfile import parse_modelfile
+
+    if file == "-":
+        called, folder, content = "standard input", Path(), sys.stdin.buffer.read(_MAX_FILE_BYTES + 1)
+    else:
+        path = Path(typed_path(file)).expanduser()
+        try:
+            path = _as_saved(path / "Modelfile" if path.is_dir() else path)
+            with path.open("rb") as opened:
+                called, folder, content = str(path), path.parent, opened.read(_MAX_FILE_BYTES + 1)
+        except OSError as error:
+            raise BadInput(f"{path} cannot be read: {error.strerror}", do="name the Modelfile with -f") from error
+    text = decode_text(content)
+    if len(content) > _MAX_FILE_BYTES or "\0" in text or text.startswith("{\\rtf"):
+        raise BadInput(f"{called} is not a Modelfile", expected="plain text with a line `FROM MODEL`")
+    modelfile = parse_modelfile(text, called)
+    check_modelfile(modelfile)
+    return modelfile, folder
+
+
+def _as_saved(path: Path) -> Path:
+    """Notepad adds `.txt`, and Windows and macOS ignore the case."""
+    if path.exists():
+        return path
+    like = (each for each in path.parent.iterdir() if each.name.lower().removesuffix(".txt") == path.name.lower())
+    return min(like, default=path)
+
+
+def _path_in(modelfile: Modelfile, folder: Path) -> Path | None:
+    """The file or folder that FROM names; None if it names a model."""
+    from meshinfer.models.formats.filenames import CONFIG
+    from meshinfer.models.formats.gguf import is_gguf
+    from meshinfer.models.pull import is_path
+
+    path = (folder / Path(typed_path(modelfile.base)).expanduser()).absolute()
+    return path if is_path(modelfile.base) or is_gguf(path) or (path / CONFIG).is_file() else None
+
+
+def _store(path: Path, home: Path, api_key: str) -> tuple[str, bool]:
+    """The id of the model at `path`, and whether it is new. Many are called `model.gguf`, so a new id has a hash."""
+    from meshinfer.models.ollama_names import id_part
+    from meshinfer.models.sources.choice import is_same_place
+
+    stored = [each.info.card.model_id for each in store_of(home).manifests() if is_same_place(each.origin, str(path))]
+    place = digest_hex(platform.node().encode(), bytes(path.resolve()), length_bytes=3)
+    model_id = stored[0] if stored else id_part(f"{path.resolve().name.removesuffix('.gguf')[:64]}-{place}")
+    return get_model(str(path), home, api_key, as_id=model_id).card.model_id, not stored

@@ -1,0 +1,157 @@
+"""Own models, and the order of defaults in every protocol."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncGenerator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.base.ids import ModelId
+from meshinfer.planning.model_card import EmbedderCard, ModelCard
+from meshinfer_testing.backend import FakeBackend
+from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
+from tests.api.api_server import MODEL, Server, running
+from tests.api.ollama.test_client import HELLO, ask
+
+PARAMETERS = {"temperature": 0.25, "typical_p": 0.5, "repeat_penalty": 1.5, "num_predict": 3, "seed": 7, "think": True}
+FUNCTION = {"name": "add", "parameters": {"type": "object"}}
+OTHER = [{"role": "system", "content": "OTHER"}, *HELLO]
+TOOLS = {"tools": [{"type": "function", "function": FUNCTION}]}
+ROUTES: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = {
+    "/v1/chat/completions": (
+        {"messages": HELLO},
+        TOOLS,
+        {"messages": OTHER, "max_tokens": 2, "reasoning_effort": "none"},
+    ),
+    "/v1/responses": (
+        {"input": "hello"},
+        {"tools": [{"type": "function", **FUNCTION}]},
+        {"instructions": "OTHER", "max_output_tokens": 2, "reasoning": {"effort": "none"}},
+    ),
+    "/v1/messages": (
+        {"messages": HELLO},
+        {"tools": [{"name": "add", "input_schema": {"type": "object"}}]},
+        {"system": "OTHER", "max_tokens": 2, "thinking": {"type": "disabled"}},
+    ),
+    "/api/chat": ({"messages": HELLO}, TOOLS, {"messages": OTHER, "options": {"num_predict": 2}, "think": False}),
+    "/api/generate": ({"prompt": "hello"}, {}, {"system": "OTHER", "options": {"num_predict": 2}, "think": False}),
+}
+"""For each: a question, its tools, and fields that replace the model's settings."""
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncGenerator[Server]:
+    async with running(tmp_path, context_tokens=2048) as started:
+        write_tiny_text(tmp_path / "tiny", chat_template="thinks={{ enable_thinking }}" + CHAT_TEMPLATE)
+        yield started
+
+
+async def post(server: Server, path: str, **body: Any) -> Any:
+    response = await server.http("POST", path, json={"stream": False, **body})
+    assert response.status_code == 200, response.text
+    return response.json()
+
+
+def last_prompt(server: Server) -> str:
+    return tiny_tokenizer().decode(list(server.backend.requests[-1].prompt_ids))
+
+
+async def listed(server: Server) -> list[str]:
+    return [each["name"] for each in (await server.http("GET", "/api/tags")).json()["models"]]
+
+
+@pytest.mark.parametrize("path", ROUTES)
+@pytest.mark.parametrize("is_from_ollama", [False, True])
+async def test_the_request_comes_first_then_the_model_then_the_protocol(
+    server: Server, tmp_path: Path, path: str, is_from_ollama: bool
+):
+    settings, (question, tools, others) = {"system": "CLERK", "parameters": PARAMETERS}, ROUTES[path]
+    stored = {"temperature": 0.6, "top_k": 20, "modelfile": settings if is_from_ollama else {}}
+    (tmp_path / "tiny" / "generation_config.json").write_text(json.dumps(stored))
+    await post(server, "/api/create", model="clerk:v1", **{"from": MODEL}, **({} if is_from_ollama else settings))
+
+    for more in ({}, tools):
+        assert (await post(server, path, model="clerk:v1", **question, **more))["model"] == "clerk:v1"
+        request = server.backend.requests[-1]
+        own = request.sampling
+        assert (request.model_id, request.max_new_tokens) == (MODEL, 3)
+        assert (own.temperature, own.typical_p, own.repetition_penalty, own.seed, own.top_k) == (0.25, 0.5, 1.5, 7, 20)
+        assert (own.top_p == 0.9) == path.startswith("/api/")
+        assert last_prompt(server).startswith("thinks=True")
+        assert last_prompt(server).count("CLERK") == 1
+
+    await post(server, path, model="clerk:v1", **question | others, temperature=1, typical_p=1, repeat_last_n=9, seed=8)
+    request = server.backend.requests[-1]
+    given = request.sampling
+    assert (request.max_new_tokens, given.temperature, given.penalty_last_n, given.seed) == (2, 1, 9, 8)
+    assert given.typical_p != 0.5
+    assert last_prompt(server).startswith("thinks=Falsesystem\nOTHER\nuser")
+
+
+async def test_counts_include_the_system_prompt_and_examples(server: Server):
+    await post(
+        server, "/api/create", name="clerk", modelfile=f"FROM {MODEL}\nSYSTEM A\nMESSAGE user B\nMESSAGE assistant C"
+    )
+    body = {"model": "clerk", "messages": HELLO}
+    used = (await post(server, "/v1/messages", **body, max_tokens=1))["usage"]["input_tokens"]
+    assert "system\nA\nuser\nB\nassistant\nC\nuser\nhello" in last_prompt(server)
+    assert (await post(server, "/v1/messages/count_tokens", **body))["input_tokens"] == used
+    assert (await post(server, "/tokenize", **body, chat_template_kwargs={"enable_thinking": False}))["count"] == used
+
+
+async def test_a_model_inherits_and_then_stands_alone(server: Server):
+    await ask(
+        server, lambda client: client.create("one", from_=MODEL, system="A", parameters={"top_k": 3, "stop": ["x"]})
+    )
+    await ask(server, lambda client: list(client.create("two", from_="one", parameters={"top_k": 4}, stream=True)))
+    await ask(server, lambda client: client.delete("one"))
+    shown = await ask(server, lambda client: client.show("two"))
+    assert shown.modelfile == f'FROM {MODEL}\nSYSTEM "A"\nPARAMETER stop "x"\nPARAMETER top_k 4\n'
+    assert await listed(server) == [f"{MODEL}:latest", "two:latest"]
+
+
+async def test_weights_go_with_their_last_name(server: Server):
+    await ask(server, lambda client: (client.copy(MODEL, "gpt-4o"), client.delete(MODEL)))
+    assert await listed(server) == ["gpt-4o:latest"]
+    assert server.backend.node_id in server.backend.models()[0].node_ids
+    await ask(server, lambda client: client.delete("gpt-4o"))
+    assert all(server.backend.node_id not in entry.node_ids for entry in server.backend.models())
+
+
+async def test_lists_have_the_pulled_name_and_chat_models_first(tmp_path: Path):
+    class WithEmbedder(FakeBackend):
+        async def model_card(self, model_id: ModelId) -> ModelCard:
+            card = await super().model_card(ModelId(MODEL))
+            return replace(card, embedder=EmbedderCard("embed", 8)) if model_id == MODEL else card
+
+    async with running(tmp_path, backend=WithEmbedder(tmp_path)) as server:
+        await post(server, "/api/pull", model="llama3.2:1b")
+        assert await listed(server) == ["llama3.2:1b", f"{MODEL}:latest"]
+        name, weights, embedder = (await server.http("GET", "/v1/models")).json()["data"]
+    assert (name["id"], name["root"], embedder["id"]) == ("llama3.2:1b", weights["id"], MODEL)
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"model": "my model"}, "cannot be the name"),
+        ({"from": "missing"}, "no model is called"),
+        ({"from": "/etc/model.gguf"}, "is a file"),
+        ({"parameters": {"top_p": 2}}, "top_p"),
+        ({"parameters": {"think": "much"}}, "think"),
+        ({"parameters": {"mirostat": 2}}, "mirostat"),
+        ({"modelfile": "FROM x\nPARAMETER top_p 2"}, "line 2"),
+        ({"template": "{{ .Prompt }}"}, "template"),
+        ({"quantize": "q4_K_M"}, "quantize"),
+        ({"system": "x" * 300_000}, "at most 240"),
+    ],
+)
+async def test_what_cannot_be_honoured_creates_nothing(server: Server, fields: dict[str, Any], said: str):
+    response = await server.http("POST", "/api/create", json={"model": "clerk", "from": MODEL, **fields})
+    assert response.is_client_error
+    assert said in response.json()["error"]
+    assert await listed(server) == [f"{MODEL}:latest"]

@@ -1,0 +1,32 @@
+"""The page creates, edits and deletes an own model, and chats with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from playwright.sync_api import expect
+
+PROMPT = 'Say "<b>no</b>".\n# always'
+
+
+def test_an_own_model_from_creation_to_deletion(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    with open_page(start_node(), "#/models") as page:
+        page.on("dialog", lambda dialog: dialog.accept())
+        page.get_by_role("button", name="Create a model").click()
+        page.get_by_label("Name", exact=True).fill("clerk:v1")
+        page.get_by_label("System prompt").fill(PROMPT)
+        page.get_by_label("Temperature").fill("0")
+        page.get_by_label("Thinking").select_option("off")
+        page.get_by_role("button", name="Save").click()
+        page.get_by_role("button", name="Edit").click()
+        expect(page.get_by_label("System prompt")).to_have_value(PROMPT)
+        expect(page.get_by_label("Temperature")).to_have_value("0")
+        expect(page.get_by_label("Thinking")).to_have_value("false")
+        page.screenshot(path="/tmp/wt/own.png", full_page=True)
+
+        page.locator(".own-model").get_by_role("link", name="Chat").click()
+        expect(page.locator(".model-choice select")).to_have_value("clerk:v1")
+        page.go_back()
+        page.get_by_role("button", name="Delete clerk:v1").click()
+        expect(page.locator(".own-model")).to_have_count(0)
