@@ -406,6 +406,7 @@ RENAMED = {
     "serving.sessions:RETRY_SECONDS": "serving.sessions.attempts:RETRY_SECONDS",
     "serving.sessions:SIGN_SECONDS": "serving.sessions.attempts:KEEP_ALIVE_SECONDS",
     "serving.sessions:SILENCE_SECONDS": "serving.sessions.answering:SILENCE_SECONDS",
+    "serving.placement.demand:Use": "retired.sessions:Use",
     "serving.sessions:TokenLog": "retired.sessions:TokenLogWithReservation",
     "serving.sessions.token_log:TokenLog": "retired.sessions:TokenLogWithReservation",
     "serving.runner_watch:SLOWEST_REHEARSED_BYTES_PER_SECOND": (

@@ -1,8 +1,10 @@
-"""Retired parts of `serving.sessions`."""
+"""Retired parts of `serving.sessions` and `serving.placement.demand`."""
 
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
@@ -36,3 +38,25 @@ class TokenLogWithReservation(TokenLog):
     def continue_on(self, placement: Placement) -> None:
         super().continue_on(placement)
         self.reserved = Workload(placement.context_tokens, placement.concurrency)
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """Start of an instance's idle period and of its queueing; None if there is none."""
+
+    idle_since: float | None = None
+    queue_since: float | None = None
+
+    def seen(self, sessions: int, places: int, now: float) -> Use:
+        """The usage at `now`, when `sessions` run or wait for `places` slots."""
+
+        def since(before: float | None) -> float:
+            return now if before is None else before
+
+        return Use(None if sessions else since(self.idle_since), since(self.queue_since) if sessions > places else None)
+
+    def is_idle_for(self, seconds: float, now: float) -> bool:
+        return self.idle_since is not None and now >= self.idle_since + seconds
+
+    def has_queue_for(self, seconds: float, now: float) -> bool:
+        return self.queue_since is not None and now >= self.queue_since + seconds

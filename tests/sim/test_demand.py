@@ -6,12 +6,15 @@ import random
 from dataclasses import replace
 from typing import Any
 
+import pytest
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.placement.demand import SPARE_SECONDS, Use
+from meshinfer.retired.sessions import Use
+from meshinfer.serving.placement.demand import LOOK_SECONDS, SPARE_SECONDS
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
@@ -108,6 +111,23 @@ def test_an_idle_model_is_unloaded_and_loaded_again_by_the_next_request() -> Non
         )
 
     simulate(cluster(keep_alive_seconds=10.0), scenario, 2)
+
+
+@pytest.mark.parametrize("tokens", [1, 2])
+def test_requests_between_two_polls_keep_a_model_loaded(tokens: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        await place(cluster, node, node, ONE_PLACE)
+        (placed,) = node.instances()
+        for number in range(8):
+            await sleep_to_tick(LOOK_SECONDS)
+            await trio.sleep(2.1)
+            await cluster.ask(node, cluster.request((number,), tokens=tokens, workload=ONE_PLACE))
+            assert [each.instance_id for each in node.instances()] == [placed.instance_id]
+        await trio.sleep(12)
+        assert node.instances() == ()
+
+    simulate(cluster(keep_alive_seconds=10.0), scenario, 1)
 
 
 def test_the_latest_request_says_how_long_an_idle_model_stays() -> None:

@@ -9,6 +9,7 @@
 
 The node of an instance's first stage decides about it, because it knows at once how many sessions run and wait there. An
 additional instance is freed by the node that had it placed; if that node is lost, it stays like any other.
+Idle times are those of the first stage's `SeatLedger`, which also notices requests between two polls.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import trio
 
@@ -27,6 +28,7 @@ from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.slow_nodes import slow_nodes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.eviction import SETTLE_SECONDS
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
@@ -45,28 +47,6 @@ SPARE_SECONDS = 60.0
 """How long an additional instance may be idle. Raising it keeps the memory from other models."""
 
 
-@dataclass(frozen=True, slots=True)
-class Use:
-    """Start of an instance's idle period and of its queueing; None if there is none."""
-
-    idle_since: float | None = None
-    queue_since: float | None = None
-
-    def seen(self, sessions: int, places: int, now: float) -> Use:
-        """The usage at `now`, when `sessions` run or wait for `places` slots."""
-
-        def since(before: float | None) -> float:
-            return now if before is None else before
-
-        return Use(None if sessions else since(self.idle_since), since(self.queue_since) if sessions > places else None)
-
-    def is_idle_for(self, seconds: float, now: float) -> bool:
-        return self.idle_since is not None and now >= self.idle_since + seconds
-
-    def has_queue_for(self, seconds: float, now: float) -> bool:
-        return self.queue_since is not None and now >= self.queue_since + seconds
-
-
 class Demand:
     """Places, frees and unloads instances whose first stage is on this node; `run` starts it.
 
@@ -80,11 +60,9 @@ class Demand:
         self._this_node = this_node
         self._planner = planner
         self._own_sessions = own_sessions
-        self._uses: dict[InstanceId, Use] = {}
-        self._added: set[InstanceId] = set()
-        """Instances that this node had placed because of a queue."""
-        self._asked: dict[InstanceId, float] = {}
-        """For how long clients want idle instances to stay, in seconds."""
+        self._queue_since: dict[InstanceId, float] = {}
+        self._asked: dict[InstanceId, tuple[float, float]] = {}
+        """For how long clients want idle instances to stay, in seconds, and when they said so."""
         self._retry_at: dict[ModelId, float] = {}
         this_node.transport.serve(KEEP_LOADED, self._on_keep_loaded)
 
@@ -94,7 +72,7 @@ class Demand:
             if instance.placement.model_id == model_id:
                 first_node, request = instance.placement.seats[0].node_id, KeepLoaded(instance.instance_id, seconds)
                 if first_node == self._this_node.node_id:
-                    self._asked[instance.instance_id] = seconds
+                    self._asked[instance.instance_id] = seconds, trio.current_time()
                     continue
                 try:
                     await self._this_node.mesh.call(first_node, KEEP_LOADED, encode(request), CALL_SECONDS)
@@ -105,7 +83,7 @@ class Demand:
         await trio.lowlevel.checkpoint()
         request = decode(KeepLoaded, payload)
         if self._this_node.instance(request.instance_id):
-            self._asked[request.instance_id] = request.seconds
+            self._asked[request.instance_id] = request.seconds, trio.current_time()
         return b""
 
     async def run(self) -> None:
@@ -115,52 +93,47 @@ class Demand:
             while True:
                 await sleep_to_tick(LOOK_SECONDS)
                 if self._this_node.is_draining or self._this_node.mesh.is_resuming():
-                    self._uses.clear()
+                    self._queue_since.clear()
                     continue
                 now = trio.current_time()
                 instances = self._this_node.instances()
-                self._update_usage(instances, now)
-                for instance in instances:
-                    use = self._uses.get(instance.instance_id, Use())
-                    if self._is_unneeded(instance, use, instances, now):
+                node_id = self._this_node.node_id
+                own = [
+                    each for each in instances if each.state == "ready" and each.placement.seats[0].node_id == node_id
+                ]
+                crowded = (each.instance_id for each in own if self._has_queue(each))
+                self._queue_since = {key: self._queue_since.get(key, now) for key in crowded}
+                self._asked = {key: asked for key, asked in self._asked.items() if self._this_node.instance(key)}
+                for instance in own:
+                    if self._is_unneeded(instance, now):
                         tasks.start_soon(self._free, instance)
-                    elif self._needs_another(instance, use, instances, now):
+                    elif self._needs_another(instance, instances, now):
                         self._retry_at[instance.placement.model_id] = now + RETRY_SECONDS
                         tasks.start_soon(self._add, instance, instances)
 
-    def _update_usage(self, instances: Sequence[Instance], now: float) -> None:
-        present = {instance.instance_id for instance in instances}
-        self._added &= present
-        self._asked = {instance_id: seconds for instance_id, seconds in self._asked.items() if instance_id in present}
-        before, self._uses = self._uses, {}
-        for instance in instances:
-            is_own = instance.placement.seats[0].node_id == self._this_node.node_id
-            if instance.state == "ready" and (is_own or instance.instance_id in self._added):
-                sessions = self._own_sessions(instance) if is_own else instance.sessions
-                if instance.placement.embedder and is_own:  # most queries begin and end between two polls
-                    sessions = int((self._planner.idle_seconds(instance.instance_id) or 0.0) < LOOK_SECONDS)
-                use = before.get(instance.instance_id, Use())
-                self._uses[instance.instance_id] = use.seen(sessions, instance.placement.concurrency, now)
+    def _has_queue(self, instance: Instance) -> bool:
+        return not instance.placement.embedder and self._own_sessions(instance) > instance.placement.concurrency
 
-    def _is_unneeded(self, instance: Instance, use: Use, instances: Sequence[Instance], now: float) -> bool:
-        model_id = instance.placement.model_id
-        if use.is_idle_for(0, now) and self._this_node.is_outdated(instance):
+    def _is_unneeded(self, instance: Instance, now: float) -> bool:
+        idle_seconds = self._planner.idle_seconds(instance.instance_id)
+        if idle_seconds is None or (instance.placement.embedder and idle_seconds < LOOK_SECONDS):  # between batches
+            return False
+        if self._this_node.is_outdated(instance) or (
+            idle_seconds >= SPARE_SECONDS and self._planner.is_extra(instance)
+        ):
             return True
-        if use.is_idle_for(SPARE_SECONDS, now) and self._planner.is_extra(instance):
-            return True
-        if instance.instance_id in self._added and use.is_idle_for(SPARE_SECONDS, now):
-            others = (each for each in instances if each.instance_id != instance.instance_id)
-            return any(each.state == "ready" and each.placement.model_id == model_id for each in others)
         cards = self._this_node.mesh.topology().by_id
         of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
-        asked = self._asked.get(instance.instance_id, math.inf)
+        asked, asked_at = self._asked.get(instance.instance_id, (math.inf, -math.inf))
+        if asked and now < asked_at + SETTLE_SECONDS:  # the runner may not have reported that request yet
+            return False
         keep_alive = min((limit for limit in of_nodes if limit), default=math.inf)
-        return model_id not in self._this_node.pinned() and use.is_idle_for(min(keep_alive, asked), now)
+        return instance.placement.model_id not in self._this_node.pinned() and idle_seconds >= min(keep_alive, asked)
 
-    def _needs_another(self, instance: Instance, use: Use, instances: Sequence[Instance], now: float) -> bool:
+    def _needs_another(self, instance: Instance, instances: Sequence[Instance], now: float) -> bool:
         same = [each for each in instances if each.placement.model_id == instance.placement.model_id]
         return (
-            use.has_queue_for(QUEUE_SECONDS, now)
+            now >= self._queue_since.get(instance.instance_id, math.inf) + QUEUE_SECONDS
             and now >= self._retry_at.get(instance.placement.model_id, 0.0)
             and len(same) < self._this_node.settings.instances_per_model
             and all(
@@ -171,7 +144,7 @@ class Demand:
         )
 
     async def _add(self, crowded: Instance, instances: Sequence[Instance]) -> None:
-        """Have another instance placed on nodes that do not serve this model yet."""
+        """Have another instance placed on nodes that do not serve this model yet, and free it when it is idle."""
         placement = crowded.placement
         replicas = (each.placement for each in instances if each.placement.model_id == placement.model_id)
         used = {node for each in replicas for node in each.node_ids}
@@ -191,7 +164,20 @@ class Demand:
             log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)
             return
         log.info("requests for %s are queued: loading another instance", placement.model_id)
-        self._added.add(added.instance_id)
+        await self._free_when_spare(added.instance_id)
+
+    async def _free_when_spare(self, instance_id: InstanceId) -> None:
+        node = self._this_node
+        while instance := node.instance(instance_id):
+            idle_seconds = await self._planner.eviction.idle_seconds(instance)
+            ready = (each for each in node.instances() if each.state == "ready" and each.instance_id != instance_id)
+            has_other = any(each.placement.model_id == instance.placement.model_id for each in ready)
+            if idle_seconds < SPARE_SECONDS:
+                await trio.sleep(max(LOOK_SECONDS, SPARE_SECONDS - idle_seconds))
+                continue
+            if has_other and not (node.is_draining or node.mesh.is_resuming()):
+                await self._free(instance)
+            await trio.sleep(SPARE_SECONDS)
 
     async def _free(self, instance: Instance) -> None:
         log.info("%s is idle: unloading it", instance.placement.model_id)

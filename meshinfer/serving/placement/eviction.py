@@ -355,6 +355,11 @@ class Eviction:
                 chosen = rest
         return chosen
 
+    async def idle_seconds(self, instance: Instance) -> float:
+        """For how long an instance has been idle, according to its first stage. 0 if it is busy, or that is unknown."""
+        answer = await self._ask(instance, IDLE_TIME)
+        return answer.seconds if answer else 0.0
+
     async def _idle_times(self, instances: Sequence[Instance]) -> dict[InstanceId, IdleTime]:
         """Omits instances whose first stage does not support eviction."""
         found: dict[InstanceId, IdleTime] = {}

@@ -344,10 +344,12 @@ class SeatLedger:
         if seat is None or not seat.runs:
             return []
         if isinstance(message, Heartbeat) and seat.state == "ready":
-            # A short session begins and ends between two heartbeats. Steps before the first decode step are the warm-up.
-            has_served = message.steps != seat.watch.steps and (message.step_seconds > 0 or message.tokens > 0)
-            if message.sessions or message.waiting or has_served:
-                seat.used_at, seat.is_used = now, True
+            # A short session begins and ends between two heartbeats.
+            has_computed = message.steps != seat.watch.steps
+            if message.sessions or message.waiting or has_computed:
+                seat.used_at = now
+                # Without any of these, the step was the warm-up, or the prompt of a one-token response on an early stage.
+                seat.is_used |= any((message.sessions, message.waiting, message.step_seconds, message.tokens))
         seat.watch = seat.watch.heard(message, now)
         if isinstance(message, Heartbeat) and seat.watch.is_stuck():  # also if it is cut: a repair could not use it
             what = f"its runner has been in one step for {message.busy_seconds:.0f} s"
