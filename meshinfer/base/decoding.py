@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import re
 
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it starts with
@@ -15,13 +16,27 @@ _MARKS = (
 def decode_text(content: bytes) -> str:
     """`content` without a byte order mark and with LF as its line end.
 
-    Reads UTF-8, UTF-16 and UTF-32. Anything else is read as Windows-1252, which has a character for almost every byte.
+    Reads UTF-8, also with a few damaged characters, UTF-16 and UTF-32. Anything else is read as Windows-1252, which has a
+    character for almost every byte.
     """
     try:
         text = content.decode(wide_encoding(content) or "utf-8-sig")
     except UnicodeDecodeError:
-        text = content.decode(wide_encoding(content) or "cp1252", errors="replace")
+        text = content.decode(wide_encoding(content) or _narrow_encoding(content), errors="replace")
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def is_misread(content: bytes) -> bool:
+    """Whether `decode_text` takes another legacy encoding for Windows-1252, whose words rarely have four accents in a row."""
+    is_legacy = not wide_encoding(content) and _narrow_encoding(content) == "cp1252"
+    return is_legacy and re.search(rb"[\x80-\xff]{4}", content) is not None
+
+
+def _narrow_encoding(content: bytes) -> str:
+    """UTF-8 if most bytes beyond ASCII are valid in it, as after `head -c`. In GBK, up to half are by chance."""
+    invalid = len(content) - len(content.decode(errors="ignore").encode())
+    beyond_ascii = len(content) - len(content.decode("ascii", errors="ignore"))
+    return "utf-8-sig" if 4 * invalid <= beyond_ascii else "cp1252"
 
 
 def wide_encoding(content: bytes) -> str | None:

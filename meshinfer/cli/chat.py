@@ -30,7 +30,7 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.base.decoding import decode_text
+from meshinfer.base.decoding import decode_text, is_misread
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.agent_lookup import (
@@ -57,7 +57,7 @@ from meshinfer.cli.options import (
     model_or_path,
     time_limit,
 )
-from meshinfer.cli.prompt_images import image_format, user_message
+from meshinfer.cli.prompt_images import image_format, refuse_missing_images, user_message
 from meshinfer.cli.shell_completion import runnable_models
 from meshinfer.cli.streaming import (
     CONTINUATION_TOKENS,
@@ -72,7 +72,7 @@ from meshinfer.cli.streaming import (
     show_answer,
     terminal_page,
 )
-from meshinfer.cli.terminal import err, out, print_json
+from meshinfer.cli.terminal import out, print_json, warn
 from meshinfer.system.terminal import has_input, is_terminal
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -127,6 +127,8 @@ class CommandInput:
     typed: str
     piped: str = ""
     image: bytes = b""
+    words: tuple[str, ...] = ()
+    """The arguments of `typed`."""
 
     @property
     def text(self) -> str:
@@ -201,6 +203,8 @@ def run(
 
     options = _format_options(answer_format)
     only_loads = prompt == [""]  # as in Ollama
+    if only_loads and _is_redirected():
+        warn("An empty question only loads the model. To ask what standard input holds, write - instead.")
     question = None if only_loads else read_question(prompt or [])
     url = provide_agent(api, home, api_key)
     model = provide_model(
@@ -255,6 +259,8 @@ def _embed(dials: Dials, question: CommandInput | None, *, as_json: bool) -> Non
             f"{dials.model} only computes embeddings of texts", do=f'give it a text: `meshinfer run {dials.model} "…"`'
         )
     result = post_and_wait(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
+    for warning in result.get("warnings", ()):
+        warn(f"Warning: {warning}.")
     if as_json:
         print_json(result)
     else:
@@ -271,6 +277,8 @@ def _talk(
 
         converse(dials, messages, home, verbose=verbose)
         return
+    if len(question.words) == 1 or any(" " in word for word in question.words):  # not the words of one sentence
+        refuse_missing_images(dials, question.words)
     messages.append(user_message(dials, question.typed, question.piped, question.image))
     if as_json:
         print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))
@@ -289,20 +297,29 @@ def read_question(words: Sequence[str]) -> CommandInput | None:
     if reads_stdin:
         asked = asked[1:] if asked[0] == _STDIN else asked[:-1]
     question = " ".join(asked)
-    if reads_stdin or not question:
+    if reads_stdin or not question.strip():
         if not reads_stdin and is_terminal(sys.stdin):
             return None
-        content = sys.stdin.buffer.read()
-    else:
-        content = sys.stdin.buffer.read() if _brings_text() else b""
+    elif not _brings_text():
+        return CommandInput(question, words=tuple(asked))
+    content = sys.stdin.buffer.read()
     if image_format(content):
-        return CommandInput(question, image=content)
+        return CommandInput(question, image=content, words=tuple(asked))
     piped = _text(content, "standard input")
     if not (piped.strip() or question.strip()):
         raise BadInput(
             "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
         )
-    return CommandInput(question, piped.rstrip("\n") if question else piped)
+    if not piped.strip() and (reads_stdin or _is_redirected()):
+        warn("Standard input is empty: asking without it.")
+    return CommandInput(question, piped.rstrip("\n") if question else piped, words=tuple(asked))
+
+
+def _is_redirected() -> bool:
+    """Whether standard input is a file or a pipe."""
+    with suppress(OSError, ValueError, AttributeError):
+        return stat.S_IFMT(os.fstat(sys.stdin.fileno()).st_mode) in (stat.S_IFREG, stat.S_IFIFO)
+    return False
 
 
 def _brings_text() -> bool:
@@ -318,17 +335,19 @@ def _brings_text() -> bool:
         return False
     ready = has_input(number, SILENT_SECONDS)
     if not ready:
-        err.print(
+        warn(
             f"Standard input was silent for {SILENT_SECONDS:.0f} s: asking without it. "
-            "`meshinfer chat MODEL - QUESTION` waits for it.",
-            style="yellow",
-            soft_wrap=True,
+            "`meshinfer chat MODEL - QUESTION` waits for it."
         )
     return bool(ready)
 
 
 def _text(content: bytes, what: str) -> str:
     text = decode_text(content)
-    if "\0" in text:
+    if "\0" in text or text.startswith("%PDF-"):
         raise BadInput(f"{what} is not text", do="extract its text first, for example with `pdftotext`")
+    if is_misread(content):
+        warn(
+            f"The encoding of {what} is unknown, so its letters may be wrong. Convert it to UTF-8, for example with `iconv`."
+        )
     return text

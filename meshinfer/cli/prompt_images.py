@@ -13,14 +13,14 @@ from __future__ import annotations
 import base64
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import model_capabilities
 from meshinfer.cli.streaming import Dials, Message
-from meshinfer.cli.terminal import err, printable
+from meshinfer.cli.terminal import err, printable, warn
 
 _SIGNATURES = {
     "png": rb"\x89PNG",
@@ -34,8 +34,12 @@ _SIGNATURES = {
 }
 _EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf]|avif|bmp|tiff?)(?!\.?\w)", re.IGNORECASE)
 _START = re.compile(r"""(?<![^\s'"`(:,])\S""")
-_ROOTED = re.compile(r"""(?<![^\s'"])(~|\.{0,2}|[A-Za-z]:)[/\\](?:\\ |[^\s'"])+$""")
+_ROOT = r"(?:~|\.{0,2}|[A-Za-z]:|file:)[/\\]"
+_ROOTED = re.compile(rf"""(?<![^\s'"]){_ROOT}(?:\\ |[^\s'"])+$|(?<=['"]){_ROOT}[^'"]+$""")
+_WORD = re.compile(r"""(?<!\w)(['"`])([^\n]{1,1024}?)\1|((?:\\ |[^\s(])+)""")
 _LONGEST_PATH = 1024
+_MOST_WARNINGS = 3
+"""A pasted log may name hundreds of files."""
 
 
 def image_format(content: bytes) -> str:
@@ -78,15 +82,14 @@ def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes =
     """The message for a question. Only `typed` may name files: a piped document must not make us read any.
 
     Raises:
-        BadInput: a named file cannot be read, or is not an image.
+        BadInput: a named file cannot be read, or is not an image. Or an image that stands apart from the sentences is missing.
     """
     text, files, missing = split_paths(typed)
-    if (files or missing) and not takes_images(dials):
-        if files:
-            _note(f"{dials.model} takes no images, so it only gets the path. `meshinfer models list` shows which do.")
-        text, files, missing = typed, [], []
-    for name in missing:
-        _note(f"There is no file {name}, so it is sent as text.")
+    refuse_missing_images(dials, (name for name in missing if _stands_apart(name, text)))
+    _warn_of_unsent(dials, text, files, missing)
+    if files and not takes_images(dials):
+        warn(f"{dials.model} takes no images, so it only gets the path. `meshinfer models list` shows which do.")
+        text, files = typed, []
     images = [*([piped_image] if piped_image else []), *map(_read, files)]
     text = "\n\n".join(part for part in (piped, text) if part.strip())
     if not images:
@@ -94,6 +97,41 @@ def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes =
     urls = (f"data:image/{image_format(image)};base64,{base64.b64encode(image).decode()}" for image in images)
     parts = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
     return {"role": "user", "content": [*parts, *([{"type": "text", "text": text}] if text else [])]}
+
+
+def refuse_missing_images(dials: Dials, words: Iterable[str]) -> None:
+    """Raises BadInput if one of `words` is only the path of an image that does not exist. The model would invent its content."""
+    for word in words:
+        is_path = _EXTENSION.fullmatch(word[word.rfind(".") :]) and (
+            re.match(_ROOT, word) or not re.search(r"\s|://", word)
+        )
+        if is_path and not split_paths(word)[1] and takes_images(dials):
+            raise BadInput(f"there is no file {word}", do="check its path")
+
+
+def _stands_apart(name: str, text: str) -> bool:
+    """Whether `name` is outside all sentences. "Save the plot as ./out.png" is no question about an image."""
+    before, _, after = (part.strip(" '\"") for part in text.partition(name))
+    return before[-1:] in ("", ".", "?", "!", ":", "\n") and (not after or after[0].isupper())
+
+
+def _warn_of_unsent(dials: Dials, text: str, files: Sequence[Path], missing: Sequence[str]) -> None:
+    """Name the files and URLs in a question of which the model gets only the name."""
+    words = dict.fromkeys((found[2] or found[3]).rstrip(".,;:!?)") for found in _WORD.finditer(text))
+    known = [*missing, *map(str, files)]
+    names = [
+        word
+        for word in words
+        if "." in word and not any(each.endswith(word.replace("\\ ", " ")) or word.endswith(each) for each in known)
+    ]
+    images = [name for name in names if _EXTENSION.search(name, 1)]
+    for name in [*missing, *(images if images and takes_images(dials) else ())][:_MOST_WARNINGS]:
+        if name.startswith(("http://", "https://")):
+            warn(f"{name} is sent as text. To ask about the image, download it first.")
+        else:
+            warn(f"There is no file {name}, so it is sent as text.")
+    for name in [name for name in names if name not in images and any(_files_named(name))][:_MOST_WARNINGS]:
+        warn(f"The model gets only the name of {name}. To ask about its text, paste it, or pipe it into the command.")
 
 
 def takes_images(dials: Dials) -> bool:

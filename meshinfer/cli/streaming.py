@@ -145,7 +145,8 @@ class Dials:
         """For `/v1/completions`: the last message, after the system prompt if there is one."""
         texts = [message["content"] for message in messages[:-1] if message["role"] == "system"]
         prompt = "\n\n".join([*texts, messages[-1]["content"]])
-        return self._body({"prompt": prompt, "max_tokens": self.max_tokens or CONTINUATION_TOKENS})
+        max_tokens = self.max_tokens or CONTINUATION_TOKENS
+        return self._body({"prompt": prompt, "max_tokens": max_tokens, "enable_thinking": None})  # only chats take it
 
     def _body(self, fields: dict[str, Any]) -> dict[str, Any]:
         optional = {**self.options, **fields, "temperature": self.temperature, "seed": self.seed}
@@ -275,7 +276,7 @@ def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
 
 
 def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -> Answer:
-    if not dials.continues:
+    if not (dials.continues and isinstance(messages[-1]["content"], str)):
         try:
             return _stream_answer(dials, "/v1/chat/completions", dials.body(messages), page)
         except NoChatTemplate:
@@ -294,6 +295,8 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
             if dropped := chunk.get("dropped_messages"):
                 answer.dropped_messages = dropped
                 page.tell(_dropped_text(dropped))
+            for warning in chunk.get("warnings", ()):
+                page.tell(printable(f"Warning: {warning}"))
             text, reasoning = answer.add_chunk(chunk)
             if text or reasoning:
                 stop_showing()

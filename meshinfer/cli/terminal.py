@@ -122,6 +122,11 @@ class Table(rich.table.Table):
             column.min_width = max(column.min_width or 0, width if column.no_wrap else min(width, _FOLDED_COLUMNS))
 
 
+def warn(text: str) -> None:
+    """Print a warning on standard error."""
+    err.print(printable(text), style="yellow", soft_wrap=True)
+
+
 def printable(text: str) -> str:
     """`text` without control characters, which a terminal would execute. Newlines and tabs stay."""
     return "".join(char if char.isprintable() or char in "\n\t" else "\ufffd" for char in text)

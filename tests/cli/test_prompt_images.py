@@ -94,6 +94,43 @@ def test_a_model_without_vision_gets_the_path_as_text(agent: ScriptedAgent, phot
     assert _contents(agent) == [f"Rename {photo}"]
 
 
+@pytest.mark.parametrize(
+    "words", [["What is this? ./gone.png"], ["What is this?", "gone.png"], ["'/my photos/gone.png' What is it?"]]
+)
+def test_a_question_about_a_missing_image_is_refused(agent: ScriptedAgent, words: list[str]):
+    result = _chat(agent, "eyes", *words)
+    assert (result.exit_code, result.stdout, "gone.png" in result.stderr) == (1, "", True)
+
+
+@pytest.mark.parametrize(
+    ("words", "piped", "said"),
+    [
+        (["Save the plot as ./out.png"], b"", "no file ./out.png"),
+        (["What is in photos/gone.png?"], b"", "no file photos/gone.png"),
+        (["Describe https://example.org/a.png"], b"", "download it"),
+        (["Summarise notes.txt."], b"", "only the name of notes.txt"),
+        (["-", "Summarise"], b"\f", "input is empty"),
+        (["Translate"], "Добрый день".encode("cp1251"), "Convert it to UTF-8"),
+    ],
+)
+def test_input_that_the_model_lacks_is_named(agent: ScriptedAgent, words: list[str], piped: bytes, said: str):
+    Path("notes.txt").touch()
+    result = _chat(agent, "eyes", *words, stdin=piped)
+    assert (result.stdout, result.stderr.count(said)) == ("Fine.\n", 1)
+
+
+def test_a_cut_character_does_not_garble_the_others(agent: ScriptedAgent):
+    _chat(agent, "blind", stdin="日本語です".encode()[:-1])
+    assert _contents(agent) == ["日本語で\ufffd"]
+
+
+def test_warnings_of_the_agent_are_shown(agent: ScriptedAgent):
+    agent.streams(CHAT, {"warnings": ["left out"], "choices": [{"finish_reason": "stop"}]})
+    agent.says("/api/embed", {"embeddings": [[1]], "warnings": ["truncated"]})
+    assert "Warning: left out" in _chat(agent, "eyes", "Hi").stderr
+    assert "Warning: truncated" in _chat(agent, "vectors", "Hi").stderr
+
+
 def test_a_file_that_is_no_image_is_refused(agent: ScriptedAgent, photo: Path):
     photo.write_bytes(b"text")
     result = _chat(agent, "eyes", str(photo))

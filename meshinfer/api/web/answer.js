@@ -15,7 +15,7 @@ export const PHASES = {
 
 /**
  * Ask for an answer, and call `update` with each change of it:
- * `{content, reasoning, phase, done, isFailover, isAwaiting, pauses, stats, route, earlier, dropped}`. Returns the last one.
+ * `{content, reasoning, phase, done, isFailover, isAwaiting, pauses, stats, route, earlier, dropped, warnings}`. Returns the last one.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
@@ -56,6 +56,7 @@ export async function ask(body, signal, update) {
     const event = JSON.parse(data);
     if (event.error) throw new ApiError(event.error.message, 200, event.error.code);
     if (event.dropped_messages) change({ dropped: event.dropped_messages });
+    if (event.warnings) change({ warnings: event.warnings });
     names = event.nodes ?? names;
     if (event.usage) tokens = event.usage.completion_tokens;
     const choice = event.choices[0];

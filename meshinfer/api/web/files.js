@@ -11,13 +11,13 @@ export async function readFile(file) {
   } catch {
     throw new Error(`${file.name} is a folder or cannot be read.`);
   }
-  const text = decode(content);
-  if (text === null) throw new Error(`${file.name} is not a text file or an image.`);
+  const text = decode(content, file.name);
+  if (text === null || text.startsWith("%PDF-")) throw new Error(`${file.name} is not a text file or an image.`);
   return { name: file.name, text };
 }
 
 /** UTF-8, UTF-16 with its mark, or the Western encoding of older programs. null: it is no text. */
-function decode(content) {
+function decode(content, name) {
   const [first, second] = content;
   if ((first === 0xff && second === 0xfe) || (first === 0xfe && second === 0xff)) {
     return new TextDecoder(first === 0xff ? "utf-16le" : "utf-16be").decode(content);
@@ -27,8 +27,17 @@ function decode(content) {
   try {
     return new TextDecoder("utf-8", { fatal: true }).decode(content);
   } catch {
-    return new TextDecoder("windows-1252").decode(content);
+    return decodeOther(content, name);
   }
+}
+
+/** Damaged UTF-8, or a legacy encoding. The rules are those of base/decoding.py. */
+function decodeOther(content, name) {
+  const text = new TextDecoder().decode(content);
+  if (4 * (text.split("\ufffd").length - 1) <= content.filter((byte) => byte > 127).length) return text;
+  const western = new TextDecoder("windows-1252").decode(content);
+  if (/[^\0-\x7f]{4}/.test(western)) throw new Error(`The encoding of ${name} is unknown. Save it as UTF-8.`);
+  return western;
 }
 
 /** In bytes. */

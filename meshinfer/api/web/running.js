@@ -43,7 +43,10 @@ export async function answer(conversation) {
   keep({ ...running.message, unfinished: true }); // it stays so if the page is closed
   tell();
   try {
-    await ask(await body(conversation), controller.signal, (changes) => {
+    const lostImages = [];
+    const request = await body(conversation, lostImages);
+    if (lostImages.length > 0) running.message = { ...running.message, lostImages };
+    await ask(request, controller.signal, (changes) => {
       running.message = { ...running.message, ...changes };
       if (Date.now() > savedAt + SAVE_MS) {
         keep({ ...running.message, phase: "", unfinished: true });
@@ -60,20 +63,21 @@ export async function answer(conversation) {
   return running.message;
 }
 
-/** Its images come before its text. A model without vision only learns that there were some. */
-async function contentOf(message, model) {
+/** Its images come before its text. A model without vision only learns that there were some. Adds the names of lost ones to `lost`. */
+async function contentOf(message, model, lost) {
   const text = withFiles(message);
   if (!message.images) return text;
   const urls = await Promise.all(message.images.map((image) => can(model, "vision") && urlOf(image)));
+  lost.push(...message.images.filter((_, index) => urls[index] === null).map((image) => image.name));
   const part = (url) => (url ? { type: "image_url", image_url: { url } } : { type: "text", text: "[image]\n" });
   return [...urls.map(part), ...(text ? [{ type: "text", text }] : [])];
 }
 
-async function body({ model, messages, options }) {
+async function body({ model, messages, options }, lostImages) {
   const system = options.system?.trim() ? [{ role: "system", content: options.system }] : [];
   const said = messages
     .filter((message) => message.role === "user" || message.content)
-    .map(async (message) => ({ role: message.role, content: await contentOf(message, model) }));
+    .map(async (message) => ({ role: message.role, content: await contentOf(message, model, lostImages) }));
   const given = Object.entries({ temperature: parseFloat(options.temperature), max_tokens: parseFloat(options.maxTokens) });
   return {
     model,

@@ -86,6 +86,19 @@ def test_images_survive_a_reload_an_edit_and_a_retry(node: Any, open_page: Calla
         assert (_sizes(node), page.evaluate(STORED_IMAGES)) == ([(100, 100)], 1)
 
 
+@pytest.mark.slow
+def test_lost_images_and_unknown_encodings_are_named(node: Any, open_page: Callable[..., Any]):
+    with open_page(node) as page:
+        hand_over(page, "drop", "old.txt", "Добрый день".encode("cp1251"))
+        expect(page.get_by_role("alert")).to_contain_text("Save it as UTF-8")
+        hand_over(page, "paste", "one.png", _file())
+        _answered(page, node, "first", page.get_by_role("button", name="Send").click)
+        page.reload()
+        page.evaluate(STORED_IMAGES.replace('n("images")', 'n("images", "readwrite")').replace("count()", "clear()"))
+        _answered(page, node, "second", page.get_by_role("button", name="Try again").click)
+        expect(page.get_by_role("article").last).to_contain_text("no longer has one.png")
+
+
 def test_a_pasted_image_is_shown_and_sent_and_its_name_stays_text(node: Any, open_page: Callable[..., Any]):
     name = '"><b>one.png'
     with open_page(node) as page:
