@@ -67,6 +67,13 @@ class Settings:
     """Names besides localhost under which clients may reach an API on loopback, such as `host.docker.internal`."""
     fetch_image_urls: bool = field(default=False, kw_only=True)
     """Fetch the images that requests name by an http or https URL. Clients can then reach this node's networks through it."""
+    truncate_chats: bool = field(default=False, kw_only=True)
+    """Drop the oldest turns of a conversation that is too long, unless its request forbids that. Off: OpenAI's and Anthropic's
+    routes reject it, which makes coding agents compact it."""
+    truncate_embeddings: bool = field(default=False, kw_only=True)
+    """Truncate an input of `/v1/embeddings` that is too long for the model. Off: the request is rejected."""
+    check_token_ids: bool = field(default=True, kw_only=True)
+    """Reject token ids for an embedding model if they appear to come from another tokenizer."""
     api_body_limit_bytes: int = 128 * 1024**2
     """Size limit for an HTTP request. A long conversation has a few MB, and 5 MB more for each photo. Raising it lets a request
     use more memory before it is checked."""

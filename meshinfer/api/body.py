@@ -10,7 +10,7 @@ import trio
 from pydantic_core import from_json
 from starlette.requests import ClientDisconnect, Request
 
-from meshinfer.api.errors import BodyTooLarge
+from meshinfer.api.errors import BodyTooLarge, setting_remedy
 from meshinfer.api.large_json import TooManyValues, parse_in_steps
 from meshinfer.api.validation import shown
 from meshinfer.base.decoding import wide_encoding
@@ -89,6 +89,6 @@ async def _read(request: Request, limit_bytes: int) -> bytearray:
         raise BodyTooLarge(
             f"the body has more than {format_bytes(limit_bytes)}",
             expected=f"at most {limit_bytes} bytes",
-            do="send a shorter conversation or smaller images, or raise api_body_limit_bytes",
+            do=f"send a shorter conversation or smaller images, or {setting_remedy('api_body_limit_bytes', 'SIZE')}",
         )
     return data

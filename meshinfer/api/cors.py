@@ -25,7 +25,7 @@ _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://(?:[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::[
 _HOST = re.compile(r"[a-z0-9._-]+|[0-9a-f:.]+")
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 _METHODS = "GET, POST, PUT, DELETE, HEAD, OPTIONS"
-_READABLE = "x-request-id, retry-after, x-should-retry"
+_READABLE = "x-request-id, retry-after, x-should-retry, x-meshinfer-warning, x-meshinfer-dropped-messages"
 
 
 def parse_origin(text: str) -> str:

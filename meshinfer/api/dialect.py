@@ -102,6 +102,10 @@ class GenerationInput:
     """Continue the contents of `messages` without a chat template. Unlike `prompts`, they may have images."""
     streams_calls: bool = False
     """The response is a stream with deltas for tool calls (`call_stream`). Otherwise a broken call stays text."""
+    may_truncate: bool = False
+    """The client leaves `truncates` to `Settings.truncate_chats`."""
+    warnings: tuple[str, ...] = ()
+    """A sentence for the client about each part of its request that the model does not get."""
 
     @property
     def answers(self) -> int:
@@ -170,6 +174,8 @@ class Usage:
     """The prefix cache hits among `prompt_tokens`."""
     dropped_messages: int = 0
     """Number of old messages that were left out of the prompt."""
+    warnings: tuple[str, ...] = ()
+    """The latest of `GenerationInput.warnings`."""
 
 
 @dataclass(frozen=True, slots=True)

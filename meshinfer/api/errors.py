@@ -19,6 +19,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Literal
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
@@ -112,6 +113,9 @@ _STATUS = {
 # `node_leaving` is not among them: after waiting, a client would ask this node again, but it will be gone.
 _RETRY_AFTER_SECONDS = {"queue_full": "1", "no_room": "5", "peer_lost": "5"}
 
+_WARNING_CHARACTERS = 2000
+"""nginx allows 4 KiB for all headers of a response."""
+
 _OPENAI_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
 _ANTHROPIC_TYPES = {
     **_OPENAI_TYPES,
@@ -156,6 +160,17 @@ def headers_of(error: MeshinferError) -> dict[str, str]:
     retry_after = _RETRY_AFTER_SECONDS.get(error.code)
     # Without the second header these clients retry every 409 and 5xx twice, each time for up to 10 minutes.
     return {"retry-after": retry_after} if retry_after else {"x-should-retry": "false"}
+
+
+def warning_headers(warnings: Sequence[str]) -> dict[str, str]:
+    """The header that reports input which the model did not get, or may have misread."""
+    text = "; ".join(warnings).encode("unicode_escape").decode()
+    return {"x-meshinfer-warning": text[:_WARNING_CHARACTERS].strip()} if text else {}
+
+
+def setting_remedy(name: str, value: str) -> str:
+    """The remedy for a user whose program cannot change its requests."""
+    return f"run `meshinfer config set {name} {value}` and `meshinfer restart`"
 
 
 def openai_body(error: MeshinferError) -> dict[str, Any]:

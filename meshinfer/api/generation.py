@@ -26,12 +26,12 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.call_stream import until_broken_call
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
-from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
-from meshinfer.api.images.parts import sources_in, without_images, without_unreadable
+from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
+from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import stored_settings, with_defaults
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
-from meshinfer.api.truncation import prompt_budget
+from meshinfer.api.truncation import can_drop_turns, prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.config import Settings
@@ -58,6 +58,8 @@ MAX_SESSIONS_OF_REQUEST = 8
 wait longer for this node."""
 _REQUESTS_PER_TURN = 128
 """Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
+_MOST_WARNINGS = 8
+"""More would not fit into a header."""
 
 MOST_COUNTED_TOKENS = 500_000
 """If only the token count is requested, much longer prompts are estimated. An exact count holds the GIL
@@ -91,7 +93,7 @@ class Generation:
         images: ImageReader | None = None,
     ) -> None:
         """`request_id` has 32 hex digits and is also the session id of the first completion."""
-        self.ask = ask
+        self.ask = replace(ask, truncates=True) if ask.may_truncate and settings.truncate_chats else ask
         self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(ask.answers))
         self.concurrent_sessions = min(ask.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
         """The most sessions that run at the same time."""
@@ -114,14 +116,23 @@ class Generation:
         self._completion_tokens = 0
         self._cached_tokens = 0
         self._dropped_messages = 0
+        self._warnings = list(ask.warnings)
         self._answers: list[TextAnswer] = []
 
     @property
     def usage(self) -> Usage:
         """Number of tokens so far."""
         reasoning_tokens = sum(answer.reasoning_tokens for answer in self._answers)
+        warnings = self._warnings[-_MOST_WARNINGS:]
+        if more := len(self._warnings) - len(warnings):
+            warnings.append(f"and {more} more")
         return Usage(
-            self._prompt_tokens, self._completion_tokens, reasoning_tokens, self._cached_tokens, self._dropped_messages
+            self._prompt_tokens,
+            self._completion_tokens,
+            reasoning_tokens,
+            self._cached_tokens,
+            self._dropped_messages,
+            tuple(warnings),
         )
 
     async def run(self, report: trio.MemorySendChannel[GenerationEvent]) -> GenerationEvent:
@@ -157,23 +168,24 @@ class Generation:
         if not sources:
             return ()
         card = await self._backend.model_card(self.ask.model_id)
-        # Those in tool results may be left out: see `parts.UNREADABLE`.
-        needed = next((source.param for source in sources if not source.in_result), None)
+        needed = [part.param for part in question_parts(self.ask.messages)]
+        reason = f"{card.model_id} does not accept images"
         if card.vision is not None:
-            read = await self._images.read(sources)
+            read = await self._images.read(sources, set(needed), self._warnings.append)
             self.ask = replace(self.ask, messages=without_unreadable(self.ask.messages, map(bool, read)))
             try:
                 return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
             except (NoRoom, MissingExtra) as error:
                 if needed or isinstance(error, NodeAway):
                     raise
-                log.warning("%s does not get the images of tool results: %s", card.model_id, error)
+                reason = str(error)
         elif needed:
             raise UnsupportedParameter(
-                needed,
-                f"'{needed}' is an image, and {card.model_id} does not accept images",
+                needed[0],
+                f"'{needed[0]}' is an image, and {reason}",
                 do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
             )
+        self._warnings += (left_out(source.param, reason) for source in sources_in(self.ask.messages))
         self.ask = replace(self.ask, messages=without_images(self.ask.messages))
         return ()
 
@@ -428,10 +440,13 @@ def _too_long(
     ask: GenerationInput, tokens: int, usable: int, card: ModelCard, *, about: bool = False
 ) -> ContextExceeded:
     has_images = card.vision and any(sources_in(ask.messages))
+    do = f"shorten it{' or send fewer images' if has_images else ''}{_more_context(card, tokens)}"
+    if ask.may_truncate and not ask.truncates and can_drop_turns(ask.messages):
+        do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
     return ContextExceeded(
         "prompt" if ask.prompts else "messages",
         f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}",
-        do=f"shorten it{' or send fewer images' if has_images else ''}{_more_context(card, tokens)}",
+        do=do,
         prompt_tokens=(tokens, usable - 1),
     )
 

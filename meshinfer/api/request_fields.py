@@ -124,6 +124,12 @@ def refuse_misspelt(
             raise UnsupportedParameter(path, f"unknown parameter '{path}'", expected=f"perhaps '{near}'")
 
 
+def refuse_misplaced(given: Mapping[str, Any], names: Iterable[str], instead: str) -> None:
+    """Raises UnsupportedParameter if the input is in one of these fields of other routes, and not in the field `instead`."""
+    for name in filter(given.get, names):
+        raise UnsupportedParameter(name, f"this route does not read '{name}'", do=f"send it in '{instead}'")
+
+
 @lru_cache(maxsize=1024)  # a conversation may have the same unknown fields in thousands of messages
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
     """The known field that `name` misspells. 0.85 is above the similarity of distinct names such as `min_p` and `top_p`."""
@@ -172,6 +178,12 @@ TextContent = Annotated[Any, WithJsonSchema({"anyOf": [{"type": "string"}, {"typ
 
 _THOUGHTS = ("thinking", "redacted_thinking", "reasoning")
 """Parts that some clients store with a response. Chat templates leave out the reasoning of earlier turns as well."""
+_TEXTS = ("text", "refusal", "input_text", "output_text")
+
+
+def is_attachment(part: Any) -> bool:
+    """Whether a part of a content has a type that `join_parts` does not take."""
+    return isinstance(part, dict) and isinstance(kind := part.get("type"), str) and kind not in _TEXTS + _THOUGHTS
 
 
 def join_parts(content: Any) -> Any:
@@ -184,7 +196,7 @@ def join_parts(content: Any) -> Any:
         if kind in _THOUGHTS:
             continue
         name = "refusal" if kind == "refusal" else "text"
-        is_text = kind in ("text", "refusal", "input_text", "output_text")
+        is_text = kind in _TEXTS
         text = part.get(name) if isinstance(part, dict) and is_text else None
         if not isinstance(text, str):
             is_other = isinstance(kind, str) and not is_text

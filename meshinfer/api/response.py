@@ -20,7 +20,7 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
-from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, openai_body, status_of
+from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, openai_body, status_of, warning_headers
 from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.sse import to_json
@@ -74,8 +74,9 @@ class GenerationResponse:
             raise
 
     def _headers(self) -> dict[str, str]:
-        dropped = self._generation.usage.dropped_messages
-        return {"x-meshinfer-dropped-messages": str(dropped)} if dropped else {}
+        usage = self._generation.usage
+        dropped = {"x-meshinfer-dropped-messages": str(usage.dropped_messages)} if usage.dropped_messages else {}
+        return dropped | warning_headers(usage.warnings)
 
     async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], scope: trio.CancelScope) -> None:
         """Run the generation. The last report is `complete` or a MeshinferError."""

@@ -41,6 +41,11 @@ def without_oldest(messages: Messages, count: int) -> Messages:
     return [message for index, message in enumerate(messages) if index not in dropped]
 
 
+def can_drop_turns(messages: Messages) -> bool:
+    """Whether the conversation has more than the messages that always stay."""
+    return bool(_droppable(messages))
+
+
 def fit_conversation(
     messages: Messages, render: Callable[[Messages], tuple[int, ...]], budget_tokens: int
 ) -> tuple[tuple[int, ...], int]:

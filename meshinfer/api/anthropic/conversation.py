@@ -1,8 +1,7 @@
 """Converts the system prompt and the messages of Anthropic's API to the form that chat templates expect. Pure.
 
 One Anthropic message can become several: a user message with tool results yields one message per result, and one
-for its text. Unsupported blocks are rejected by name, except in tool results, where a placeholder
-replaces them: agents resend a result with every later request, so an error would end their conversation.
+for its text. `images.parts` decides about unsupported blocks.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.images.parts import Content, image_content, joined
+from meshinfer.api.images.parts import Content, attachment, joined, misplaced, unsupported, with_notes
 from meshinfer.api.request_fields import template_call, text_field
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.long_text import join_in_steps
@@ -26,8 +25,10 @@ SIGNATURE = "meshinfer"
 _BILLING = "x-anthropic-billing-header:"
 
 
-def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any], ...]:
-    """The conversation, beginning with the system prompt if there is one.
+def template_messages(
+    system: Any, messages: Sequence[Mapping[str, Any]], warnings: list[str] | None = None
+) -> tuple[dict[str, Any], ...]:
+    """The conversation, beginning with the system prompt if there is one. `warnings`: see `with_notes`.
 
     Raises:
         BadParameter: a part is malformed, or unsupported.
@@ -41,6 +42,8 @@ def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tup
         content = list(blocks_of(message.get("content"), f"{path}.content"))
         if role == "user":
             out += _user(content)
+            if isinstance(out[-1]["content"], str) and (others := misplaced(message, path)):
+                out[-1]["content"] = joined([others, out[-1]["content"]])
         elif role == "assistant":
             out.append(_assistant(content))
         elif role != "system":
@@ -48,7 +51,7 @@ def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tup
         elif not (message.get("clear_at") == "next_user_message" and index < last_user):
             text = join_in_steps([_text(block, where) for where, block in content if not _changes_tools(block)], "\n\n")
             out += [{"role": "system", "content": text}] if text else []
-    return tuple(out)
+    return with_notes(out, warnings)
 
 
 def system_text(system: Any) -> str:
@@ -104,7 +107,7 @@ def _result(block: Block, path: str) -> Content:
 
 
 def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
-    texts: list[str] = []
+    texts: list[Content] = []
     thoughts: list[str] = []
     calls: list[dict[str, Any]] = []
     for path, block in content:
@@ -117,8 +120,8 @@ def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
                 name = text_field(block, "name", path)
                 calls.append(template_call(text_field(block, "id", path), name, block.get("input") or {}))
             case _:
-                texts.append(_text(block, path))
-    out: dict[str, Any] = {"role": "assistant", "content": join_in_steps(texts)}
+                texts.append(_content(block, path))
+    out: dict[str, Any] = {"role": "assistant", "content": joined(texts)}
     if any(thoughts):
         out["reasoning_content"] = join_in_steps(thoughts, "\n")
     return {**out, "tool_calls": calls} if calls else out
@@ -133,9 +136,10 @@ def _given(block: Block, path: str, *names: str) -> list[str]:
 
 
 def _text(block: Block, path: str) -> str:
-    """The text of a block of the system or the assistant."""
+    """The text of a block of the system."""
     content = _content(block, path)
     if not isinstance(content, str):
+        with_notes([{"role": "system", "content": content}])  # for its errors
         raise UnsupportedParameter(path, f"'{path}' has an image", expected="text", do="move it to a user message")
     return content
 
@@ -160,14 +164,12 @@ def _content(block: Block, path: str, *, in_result: bool = False) -> Content:
         case "tool_reference":
             return f"The tool {text_field(block, 'tool_name', path)} can be called now."
         case "image":
-            return image_content(block, path, in_result=in_result)
+            return attachment(block, path, in_result=in_result)
         case str(kind):
             what = f"a block of type {shown(kind)}"
         case _:
             raise BadParameter(f"{path}.type", f"'{path}' has no type", expected="a block with a type, such as 'text'")
-    if in_result:
-        return f"[{what}, which you cannot read]"
-    raise UnsupportedParameter(path, f"'{path}' is {what}", expected="text or an image", do="remove it")
+    return unsupported(what, path)
 
 
 def _changes_tools(block: Block) -> bool:

@@ -14,7 +14,7 @@ from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema
 
 from meshinfer.api.anthropic.conversation import is_from_claude_code, template_messages
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
-from meshinfer.api.anthropic.tools import ToolChoice, callable_tools
+from meshinfer.api.anthropic.tools import ToolChoice, callable_tools, hosted_tool_warnings
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import UnsupportedParameter
 from meshinfer.api.request_fields import (
@@ -125,7 +125,9 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
 def adapt_count(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Count the input tokens of a conversation."""
     parsed = parse_messages({**body, "stream": False})
-    return replace(to_input(parsed), max_new_tokens=0, only_counted=True), CountDialect(facts.request_id, parsed.model)
+    return replace(to_input(parsed), max_new_tokens=0, only_counted=True, may_truncate=False), CountDialect(
+        facts.request_id, parsed.model
+    )
 
 
 def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
@@ -151,9 +153,13 @@ def to_input(body: MessagesBody) -> GenerationInput:
         BadParameter: a message or a tool is malformed or not supported.
     """
     answer_format = body.output_config.format or body.output_format
+    warnings = hosted_tool_warnings(body.tools)
+    messages = template_messages(body.system, body.messages, warnings)
     ask = GenerationInput(
         model_id=model_id_of(body.model),
-        messages=template_messages(body.system, body.messages),
+        messages=messages,
+        warnings=tuple(warnings),
+        may_truncate=True,
         continues_last=True,
         template_arguments=reasoning_arguments(body.thinks, body.output_config.effort),
         max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from meshinfer.api.anthropic.conversation import Block, blocks_of
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import left_out
 from meshinfer.api.request_fields import Tolerant
 from meshinfer.api.validation import shown, what_is
 
@@ -63,6 +64,12 @@ def callable_tools(
         only=only,
         parallel=not choice.disable_parallel_tool_use,
     )
+
+
+def hosted_tool_warnings(tools: Sequence[Mapping[str, Any]]) -> list[str]:
+    """A warning for each server tool."""
+    hosted = (index for index, tool in enumerate(tools) if _HOSTED.fullmatch(str(tool.get("type"))))
+    return [left_out(f"tools.{index}", "only Anthropic runs this tool") for index in hosted]
 
 
 def _definitions(tools: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -2,7 +2,7 @@
 
 | route             | too long an input    | vectors                                               |
 |-------------------|----------------------|-------------------------------------------------------|
-| `/v1/embeddings`  | 400                  | as the model's files say; normalised after `dimensions` |
+| `/v1/embeddings`  | 400 by default       | as the model's files say; normalised after `dimensions` |
 | `/api/embed`      | truncated by default | normalised                                            |
 | `/api/embeddings` | truncated            | as the model's files say                              |
 | `/v1/rerank`      | truncated            | a score from 0 to 1                                   |
@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Literal, NotRequired, TypeVar
 
 from pydantic import Field, WithJsonSchema
@@ -18,7 +19,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.embeddings.job import MAX_INPUTS, Embedded, EmbeddingInput
 from meshinfer.api.embeddings.vectors import as_base64, object_with_list, sigmoid, vectors_of
-from meshinfer.api.errors import BadParameter
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.ollama.request import parse_keep_alive
 from meshinfer.api.request_fields import (
     Int,
@@ -26,6 +27,7 @@ from meshinfer.api.request_fields import (
     TokenLimit,
     Tolerant,
     positive_limit,
+    refuse_misplaced,
     refuse_misspelt,
     without_nulls,
 )
@@ -44,6 +46,9 @@ _DOCUMENT = {"type": "object", "required": ["text"], "properties": {"text": _TEX
 _Documents = Annotated[Any, WithJsonSchema({"type": "array", "items": {"anyOf": [_TEXT, _DOCUMENT]}})]
 _OptionalModel = Annotated[str, Field(max_length=256)]
 _Body = TypeVar("_Body", bound=Tolerant)
+
+_INPUT_FIELDS = ("text", "texts", "content", "messages")
+"""Of other servers. Ollama's routes would only load the model, and return no vector."""
 
 _ROLES: Mapping[str | None, Literal["", "query", "document"]] = {
     "query": "query",
@@ -87,6 +92,7 @@ class Embeddings(TypedDict):
     model: str
     data: list[_Embedding]
     usage: _Usage
+    warnings: NotRequired[list[str]]
 
 
 @described(body=EmbeddingsBody, answer=Embeddings)
@@ -101,7 +107,8 @@ def adapt_embeddings(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
         vectors = vectors_of(result, body.dimensions, normalised=body.dimensions is not None)
         encoded = map(as_base64, vectors) if body.encoding_format == "base64" else vectors
         entries = ({"object": "embedding", "index": index, "embedding": each} for index, each in enumerate(encoded))
-        return object_with_list({"object": "list", "model": model, "usage": _usage(result)}, "data", entries)
+        fields = {"object": "list", "model": model, "usage": _usage(result)}
+        return object_with_list(fields | _warnings(result), "data", entries)
 
     return EmbeddingInput(
         body.model,
@@ -111,6 +118,7 @@ def adapt_embeddings(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
         truncates=bool(body.truncate_prompt_tokens),
         max_tokens=positive_limit(body.truncate_prompt_tokens),
         least_dimensions=body.dimensions or 0,
+        may_truncate=True,
     ), write
 
 
@@ -145,6 +153,7 @@ class OllamaEmbeddings(TypedDict):
     total_duration: int
     load_duration: int
     prompt_eval_count: int
+    warnings: NotRequired[list[str]]
 
 
 class OllamaEmbedding(TypedDict):
@@ -155,6 +164,8 @@ class OllamaEmbedding(TypedDict):
 def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """A normalised vector for each input."""
     body = _parse(given, EmbedBody)
+    if not body.input:
+        refuse_misplaced(given, ("prompt", *_INPUT_FIELDS), "input")
 
     def write(result: Embedded, model: str, _: str) -> Iterator[bytes]:
         fields = {
@@ -162,16 +173,20 @@ def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
             "total_duration": round(result.seconds * 1e9),
             "load_duration": round(result.load_seconds * 1e9),
             "prompt_eval_count": result.tokens,
+            **_warnings(result),
         }
         return object_with_list(fields, "embeddings", vectors_of(result, body.dimensions or None, normalised=True))
 
-    return _ollama_input(body, () if body.input == "" else _inputs(body.input), "input", body.truncate), write
+    ask = _ollama_input(body, () if body.input == "" else _inputs(body.input), "input", body.truncate)
+    return replace(ask, wanted_dimensions=body.dimensions), write
 
 
 @described(body=LegacyEmbedBody, answer=OllamaEmbedding)
 def adapt_legacy_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """The vector of one text. `/api/embed` has replaced this route."""
     body = _parse(given, LegacyEmbedBody)
+    if not body.prompt:
+        refuse_misplaced(given, ("input", *_INPUT_FIELDS), "prompt")
 
     def write(result: Embedded, *_: str) -> Iterator[bytes]:
         yield to_json({"embedding": next(vectors_of(result), ())})
@@ -226,6 +241,7 @@ class Ranking(TypedDict):
     model: str
     results: list[_Ranked]
     usage: _Usage
+    warnings: NotRequired[list[str]]
 
 
 @described(body=RerankBody, answer=Ranking)
@@ -246,7 +262,7 @@ def adapt_rerank(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
             for index in order
         )
         fields = {"id": f"rerank-{request_id}", "object": "list", "model": model, "usage": _usage(result)}
-        return object_with_list(fields, "results", entries)
+        return object_with_list(fields | _warnings(result), "results", entries)
 
     return EmbeddingInput(
         body.model,
@@ -272,6 +288,8 @@ def _document_text(index: int, document: Any) -> str:
 
 def _parse(body: Mapping[str, Any], kind: type[_Body]) -> _Body:
     given = without_nulls(body)
+    for name in filter(given.get, ("image", "images")):
+        raise UnsupportedParameter(name, f"'{name}' is not supported: this route takes only text", do="leave it out")
     refuse_misspelt(given, kind.model_fields)
     return validated(kind, given)
 
@@ -294,6 +312,10 @@ def _check_count(entries: Sequence[Any], param: str) -> None:
     if len(entries) > MAX_INPUTS:
         what = f"'{param}' has {len(entries)} entries"
         raise BadParameter(param, what, expected=f"at most {MAX_INPUTS}", do="divide it into several requests")
+
+
+def _warnings(result: Embedded) -> dict[str, Any]:
+    return {"warnings": result.warnings} if result.warnings else {}
 
 
 def _usage(result: Embedded) -> _Usage:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from functools import cache, partial
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal
 
 import trio
@@ -15,16 +14,16 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
+from meshinfer.api.embeddings.foreign_ids import are_foreign
 from meshinfer.api.embeddings.tasks import Task, require_task
-from meshinfer.api.errors import BadParameter, ContextExceeded
+from meshinfer.api.errors import BadParameter, ContextExceeded, setting_remedy
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.polling import wait_until
+from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.text.interface import EncodedInput, TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
-
-log = logging.getLogger(__name__)
 
 MAX_INPUTS = 16_384
 """In one request; OpenAI allows 2,048. So many vectors of 4,096 dimensions take 256 MiB."""
@@ -61,6 +60,15 @@ class EmbeddingInput:
     document_tokens: int | None = None
     least_dimensions: int = 0
     keep_alive_seconds: float | None = None
+    may_truncate: bool = False
+    """The client leaves `truncates` to `Settings.truncate_embeddings`."""
+    checks_ids: bool = True
+    wanted_dimensions: int = 0
+    """As `least_dimensions`, but fewer only cause a warning."""
+
+    def with_settings(self, settings: Settings) -> EmbeddingInput:
+        truncates = self.truncates or (self.may_truncate and settings.truncate_embeddings)
+        return replace(self, truncates=truncates, checks_ids=settings.check_token_ids)
 
     @property
     def task(self) -> Task:
@@ -77,6 +85,8 @@ class Embedded:
     tokens: int
     seconds: float
     load_seconds: float
+    warnings: tuple[str, ...] = ()
+    """Sentences about inputs that were truncated, or may be misread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +109,8 @@ class EmbeddingJob:
         self._shared, self._backend = shared, shared.backend
         self._model_id = ModelId(progress.model_id)
         self._loaded_at: float | None = None
+        self._flagged = defaultdict[str, list[str]](list)
+        """The names of inputs, by the warning about them."""
 
     async def run(self, client: str) -> Embedded:
         """`client`: see `EmbedRequest.client`. Raises a MeshinferError, also in an exception group."""
@@ -108,6 +120,8 @@ class EmbeddingJob:
         if ask.least_dimensions > dimensions:
             what = f"'dimensions' is {ask.least_dimensions}, and the vectors of {card.model_id} have {dimensions}"
             raise BadParameter("dimensions", what, expected=f"at most {dimensions}")
+        if ask.wanted_dimensions > dimensions:
+            self._flagged[f"the vectors have only {dimensions}"].append("dimensions")
         data = b""
         if ask.inputs:
             data = await self._embed(await self._tokenised(card), client)
@@ -118,8 +132,12 @@ class EmbeddingJob:
         if ask.keep_alive_seconds is not None and (ask.inputs or ask.keep_alive_seconds):
             await self._backend.keep_loaded(self._model_id, ask.keep_alive_seconds)
         now = trio.current_time()
+        warnings = tuple(
+            f"'{first}'{f' and {len(others)} more' if others else ''}: {what}"
+            for what, (first, *others) in self._flagged.items()
+        )
         return Embedded(
-            data, dimensions, self._progress.prompt_tokens, now - started, (self._loaded_at or now) - started
+            data, dimensions, self._progress.prompt_tokens, now - started, (self._loaded_at or now) - started, warnings
         )
 
     async def _tokenised(self, card: ModelCard) -> tuple[EmbedderInput, ...]:
@@ -129,7 +147,9 @@ class EmbeddingJob:
         count = max(1, min(_BATCH_INPUTS, _BATCH_TOKENS // limit))
         inputs: list[EmbedderInput] = []
         for start in range(0, len(ask.inputs), count):
-            encode = partial(_encode, ask, range(start, min(start + count, len(ask.inputs))), model, card, limit)
+            encode = partial(
+                _encode, ask, range(start, min(start + count, len(ask.inputs))), model, card, limit, self._flagged
+            )
             batch = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._shared.threads)
             inputs += batch
             progress.prompt_tokens += sum(len(each.token_ids) for each in batch)
@@ -160,18 +180,23 @@ class EmbeddingJob:
         self._progress.phase, self._loaded_at = "embedding", trio.current_time()
 
 
-def _encode(ask: EmbeddingInput, indices: range, model: TextSide, card: ModelCard, limit: int) -> list[EmbedderInput]:
-    """Tokenize and check some of the inputs. Call this in a thread."""
+def _encode(
+    ask: EmbeddingInput,
+    indices: range,
+    model: TextSide,
+    card: ModelCard,
+    limit: int,
+    flagged: defaultdict[str, list[str]],
+) -> list[EmbedderInput]:
+    """Tokenize and check some of the inputs, and add to `flagged`. Call this in a thread."""
     given = ask.inputs[indices.start : indices.stop]
     encoded: Sequence[EncodedInput]
     if ask.query is None:
-        for ids in (each for each in given if not isinstance(each, str)):
-            if (highest := max(ids)) >= card.vocab_size:
-                what = f"'{ask.param}' has token {highest}, and {card.model_id} has {card.vocab_size} tokens"
-                raise BadParameter(ask.param, what, do=f"send texts; {_LANGCHAIN}")
+        _check_ids(ask, [each for each in given if not isinstance(each, str)], model, card)
         encoded = model.encode_inputs(given, limit, ask.role)
     else:
         encoded = model.encode_pairs(ask.query, [*map(str, given)], limit, ask.instruction, ask.document_tokens)
+    unknown = [model.special_ids[name] for name in ("[UNK]", "<unk>") if name in model.special_ids]
     for index, each, (ids, _, tokens) in zip(indices, given, encoded, strict=True):
         name = f"{ask.param}[{index}]" if len(ask.inputs) > 1 else ask.param
         if not ids:
@@ -179,15 +204,30 @@ def _encode(ask: EmbeddingInput, indices: range, model: TextSide, card: ModelCar
         if tokens > limit and not ask.truncates:
             what = f"the input length exceeds the context length: '{name}' has {tokens} tokens"  # Ollama's words
             do = f"divide '{name}' into shorter texts"
+            if ask.may_truncate:
+                do += f". To truncate such texts instead, {setting_remedy('truncate_embeddings', 'true')}"
             raise ContextExceeded(
                 ask.param, what, expected=f"at most {limit}", do=do, prompt_tokens=(tokens, limit - 1)
             )
-        if not isinstance(each, str) and len(each) < tokens:
-            _warn_of_foreign_ids(card.model_id)
+        if tokens > limit:
+            flagged[f"truncated to {limit} tokens"].append(name)
+        if 3 * sum(map(ids.count, unknown)) >= len(ids):
+            flagged[f"{card.model_id} has no tokens for much of the text"].append(name)
+        if not isinstance(each, str) and not model.special_name(each[-1]):
+            flagged[f"read as token ids of {card.model_id}; {_LANGCHAIN}"].append(name)
     return [EmbedderInput(ids, second_start) for ids, second_start, _ in encoded]
 
 
-@cache
-def _warn_of_foreign_ids(model_id: ModelId) -> None:
-    """Ids of another tokenizer may all be in the vocabulary. They give meaningless vectors."""
-    log.warning("a client sends token ids that may not be those of %s; %s", model_id, _LANGCHAIN)
+def _check_ids(ask: EmbeddingInput, inputs: Sequence[Sequence[int]], model: TextSide, card: ModelCard) -> None:
+    """Raises BadParameter for ids of another tokenizer."""
+    if (highest := max(map(max, inputs), default=0)) >= card.vocab_size:
+        what = f"'{ask.param}' has token {highest}, and {card.model_id} has {card.vocab_size} tokens"
+        raise BadParameter(ask.param, what, do=f"send texts; {_LANGCHAIN}")
+    # Only a client that knows the model's tokenizer sends its special tokens.
+    bare = [ids for ids in inputs if not (model.special_name(ids[0]) and model.special_name(ids[-1]))]
+    if ask.checks_ids and bare and are_foreign(bare, model):
+        raise BadParameter(
+            ask.param,
+            f"the token ids in '{ask.param}' are not from the tokenizer of {card.model_id}",
+            do=f"send texts; {_LANGCHAIN}. If the ids are right, {setting_remedy('check_token_ids', 'false')}",
+        )

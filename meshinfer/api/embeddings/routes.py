@@ -19,7 +19,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
-from meshinfer.api.errors import BadParameter, meshinfer_error_in
+from meshinfer.api.errors import BadParameter, meshinfer_error_in, warning_headers
 from meshinfer.api.model_lookup import model_to_run
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.response import cancel_when_client_leaves
@@ -75,9 +75,10 @@ class EmbeddingsApi:
                 return next(chunks), chunks
 
             first, others = await trio.to_thread.run_sync(begin, limiter=self._shared.threads)
+            headers = warning_headers(result.warnings)
             if len(first) < _CHUNK_BYTES:
-                return Response(first, media_type=JSON)
-            return StreamingResponse(chain([first], others), media_type=JSON)  # it iterates in a thread
+                return Response(first, headers=headers, media_type=JSON)
+            return StreamingResponse(chain([first], others), headers=headers, media_type=JSON)  # iterates in a thread
 
         return respond
 
@@ -114,7 +115,7 @@ class EmbeddingsApi:
     async def _run(
         self, ask: EmbeddingInput, progress: RequestProgress, request: Request
     ) -> Embedded | MeshinferError | None:
-        job = EmbeddingJob(ask, progress, self._shared)
+        job = EmbeddingJob(ask.with_settings(self._settings), progress, self._shared)
         seconds = self._settings.request_deadline_seconds
         outcome: Embedded | MeshinferError | None = None
         try:

@@ -1,6 +1,9 @@
-"""Images in the messages of a request, as the client sent them. Pure.
+"""Images and other attachments in the messages of a request, as the client sent them. Pure.
 
 The content of a message is a string, unless it has images. Then it is a tuple of texts and `ImageSource`s.
+
+An attachment that the model cannot read is an error only in the question (`question_parts`). Clients resend the rest with every
+request, so an error would end their conversation. There, the model gets a note and the client a warning.
 """
 
 from __future__ import annotations
@@ -18,7 +21,9 @@ IMAGE_TYPES = ("image_url", "input_image", "image")
 """The types of image parts in chat completions, Responses and Anthropic's API. Clients mix them up."""
 
 UNREADABLE = "[an image, which you cannot read]"
-"""Replaces an image in a tool result. Agents resend results with every request, so an error would end their conversation."""
+"""The note for an image."""
+
+_ATTACHMENT_FIELDS = ("images", "image", "image_url", "audio", "audios", "videos")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +39,20 @@ class ImageSource:
     """It is part of a tool result."""
 
 
-Content = str | tuple[str | ImageSource, ...]
+@dataclass(frozen=True, slots=True)
+class UnreadablePart:
+    """An attachment that no model reads, such as audio. Adapters replace it by `with_notes`."""
+
+    kind: str
+    """Its name in the note."""
+    refusal: BadParameter
+
+    @property
+    def param(self) -> str:
+        return self.refusal.param
+
+
+Content = str | tuple[str | ImageSource | UnreadablePart, ...]
 Messages = Sequence[Mapping[str, Any]]
 
 
@@ -48,28 +66,100 @@ def image_content(part: Mapping[str, Any], path: str, *, in_result: bool = False
     Raises:
         BadParameter: it has neither data nor a URL, and is not in a tool result.
     """
+    (found,) = content = attachment(part, path, in_result=in_result)
+    if isinstance(found, ImageSource):
+        return content
+    if in_result:
+        return UNREADABLE
+    raise found.refusal
+
+
+def attachment(part: Mapping[str, Any], path: str, *, in_result: bool = False) -> tuple[ImageSource | UnreadablePart]:
+    """The content for a part that has a type, and is not text."""
+    if not is_image_part(part):
+        return unsupported(part["type"][:64], path, f"of type {shown(part['type'])}")
     name = "source" if part["type"] == "image" else "image_url"
     given = part.get(name)
     fields = given if isinstance(given, Mapping) else {"url": given}
     data = fields.get("data") or fields.get("url")
     if isinstance(data, str) and data:
         return (ImageSource(path, data, "low" in (fields.get("detail"), part.get("detail")), in_result),)
-    if in_result:
-        return UNREADABLE
     if file_id := fields.get("file_id") or part.get("file_id"):
         what = f"'{path}' refers to the file {shown(file_id)}, but nodes store no files"
-        raise UnsupportedParameter(path, what, do="send the image as base64")
-    raise BadParameter(f"{path}.{name}", what_is(f"{path}.{name}", given), expected="an image as base64, or its URL")
+        return (UnreadablePart("an image", UnsupportedParameter(path, what, do="send the image as base64")),)
+    refusal = BadParameter(
+        f"{path}.{name}", what_is(f"{path}.{name}", given), expected="an image as base64, or its URL"
+    )
+    return (UnreadablePart("an image", refusal),)
+
+
+def unsupported(kind: str, path: str, what: str = "") -> tuple[UnreadablePart]:
+    """The content for a part that is neither text nor an image. In the error, `what` replaces `kind`."""
+    refusal = UnsupportedParameter(path, f"'{path}' is {what or kind}", expected="text or an image", do="remove it")
+    return (UnreadablePart(kind, refusal),)
+
+
+def misplaced(message: Mapping[str, Any], path: str, image_field: str = "content") -> tuple[UnreadablePart, ...]:
+    """The content for attachments in fields that only other protocols' messages have."""
+    expected = f"text, and images in '{image_field}'"
+    params = (f"{path}.{name}" for name in _ATTACHMENT_FIELDS if name != image_field and message.get(name))
+    refusals = (
+        UnsupportedParameter(param, f"this route does not read '{param}'", expected=expected) for param in params
+    )
+    return tuple(UnreadablePart("an attachment", refusal) for refusal in refusals)
+
+
+def question_parts(messages: Messages) -> list[ImageSource | UnreadablePart]:
+    """The attachments without which a response is pointless: from the last user message on, and a new chat's system prompt.
+
+    Next to tool results there are none: agents pass on a tool's files in a user message.
+    """
+    roles = [message["role"] for message in messages]
+    last = max((index for index, role in enumerate(roles) if role == "user"), default=0)
+    if "tool" in roles[max(0, last - 1) :]:
+        return []
+    system = (
+        []
+        if "assistant" in roles[:last]
+        else [each for each in messages[:last] if each["role"] not in ("user", "tool")]
+    )
+    contents = (message.get("content") for message in (*system, *messages[last:]))
+    return [part for content in contents if isinstance(content, tuple) for part in content if not isinstance(part, str)]
+
+
+def with_notes(messages: Messages, warnings: list[str] | None = None) -> tuple[dict[str, Any], ...]:
+    """The messages with a note in place of each `UnreadablePart`. Adds a sentence for each to `warnings`.
+
+    Raises:
+        BadParameter: the question has one.
+    """
+    for part in question_parts(messages):
+        if isinstance(part, UnreadablePart):
+            raise part.refusal
+
+    def noted(part: str | ImageSource | UnreadablePart) -> Content:
+        if not isinstance(part, UnreadablePart):
+            return (part,)
+        if warnings is not None:
+            warnings.append(f"left out {part.kind}: {part.refusal.what}")
+        return f"[{part.kind}, which you cannot read]"
+
+    return tuple(map(dict, _changed(messages, lambda content: joined(map(noted, content), "\n"))))
+
+
+def left_out(param: str, reason: str) -> str:
+    """The warning for a part of a request that the model does not get."""
+    return f"left out '{param}': {reason}"
 
 
 def joined(contents: Iterable[Content], separator: str = "") -> Content:
     """One content. `separator` goes between texts, but not around images: that is up to the chat template."""
     parts = [part for content in contents for part in ((content,) if isinstance(content, str) else content)]
-    out: list[str | ImageSource] = []
+    out: list[str | ImageSource | UnreadablePart] = []
     for is_text, group in groupby(parts, lambda part: isinstance(part, str)):
         run = list(group)
         out += [join_in_steps([str(text) for text in run], separator)] if is_text else run
-    if any(isinstance(part, ImageSource) for part in out):
+    if not all(isinstance(part, str) for part in out):
         return tuple(filter(None, out))
     return str(out[0]) if out else ""
 
@@ -84,7 +174,9 @@ def with_parts(messages: Messages, image_part: Callable[[ImageSource], Mapping[s
     """The messages for `TextSide.render_chat`. `image_part` is called in the order of `sources_in`."""
 
     def parts(content: Content) -> list[Mapping[str, Any]]:
-        return [{"type": "text", "text": part} if isinstance(part, str) else image_part(part) for part in content]
+        return [
+            image_part(part) if isinstance(part, ImageSource) else {"type": "text", "text": part} for part in content
+        ]
 
     return _changed(messages, parts)
 

@@ -6,24 +6,21 @@ Clients resend all images of a conversation with every turn, so the latest ones 
 from __future__ import annotations
 
 import hashlib
-import logging
 import re
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib import import_module
 
 import trio
 
-from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.images.parts import ImageSource
+from meshinfer.api.errors import BadParameter, UnsupportedParameter, setting_remedy
+from meshinfer.api.images.parts import ImageSource, left_out
 from meshinfer.api.images.process import ImageProcess
 from meshinfer.base.errors import BadInput
 from meshinfer.base.long_text import pieces_of
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.wire.images import MAX_IMAGES, Image
-
-log = logging.getLogger(__name__)
 
 MAX_FILE_BYTES = 64 * MIB
 """A photo of 200 megapixels has up to 50 MB."""
@@ -48,13 +45,25 @@ class ImageReader:
         self._cache: OrderedDict[bytes, Image] = OrderedDict()
         """Most recently used last."""
 
-    async def read(self, sources: Sequence[ImageSource]) -> list[Image | None]:
-        """One image for each source. A tool result's image is None if it is unusable, or newer images fill the limits.
+    async def read(
+        self,
+        sources: Sequence[ImageSource],
+        required: Collection[str] | None = None,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> list[Image | None]:
+        """One image for each source. One that is not required is None if it is unusable, or newer images fill the limits.
+
+        Args:
+            sources: the oldest first.
+            required: by `ImageSource.param`. None: all outside tool results.
+            warn: gets a sentence for each None.
 
         Raises:
             BadParameter: another one cannot be used, or they exceed a limit. The error names the image.
         """
-        needed = {index: source for index, source in enumerate(sources) if not source.in_result}
+        if required is None:
+            required = {source.param for source in sources if not source.in_result}
+        needed = {index: source for index, source in enumerate(sources) if source.param in required}
         if len(needed) > MAX_IMAGES:
             what, param = f"the request has {len(sources)} images", [*needed.values()][MAX_IMAGES].param
             raise BadParameter(param, what, expected=f"at most {MAX_IMAGES}", do="remove the oldest")
@@ -72,12 +81,14 @@ class ImageReader:
         for index in needed:
             await add(index)
         latest = [index for index in reversed(range(len(sources))) if index not in needed]
+        for index in latest[MAX_IMAGES - len(needed) :]:
+            warn(left_out(sources[index].param, f"the request has more than {MAX_IMAGES} images"))
         for index in latest[: MAX_IMAGES - len(needed)]:
             try:
                 self._check(sources[index])
                 await add(index)
             except BadParameter as error:
-                log.warning("the model does not get an image of a tool result: %s", error)
+                warn(left_out(sources[index].param, str(error)))
         return [images.get(index) for index in range(len(sources))]
 
     def _check(self, source: ImageSource) -> None:
@@ -88,7 +99,7 @@ class ImageReader:
             raise UnsupportedParameter(
                 name,
                 f"'{name}' is a URL, and this node does not fetch URLs",
-                do="send the image as base64, or start the node with `meshinfer up --fetch-image-urls`",
+                do=f"send the image as base64, or {setting_remedy('fetch_image_urls', 'true')}",
             )
         if (size_bytes := len(source.data) * 3 // 4) > MAX_FILE_BYTES:
             what = f"'{name}' has {format_bytes(size_bytes)}"

@@ -18,7 +18,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.images.parts import Content, ImageSource, joined, without_images
+from meshinfer.api.images.parts import Content, ImageSource, joined, left_out, misplaced, with_notes, without_images
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.prompts import plain_text
@@ -36,6 +36,7 @@ from meshinfer.api.request_fields import (
     parsed_arguments,
     positive_limit,
     reasoning_arguments,
+    refuse_misplaced,
     refuse_misspelt,
     template_call,
     with_parsed_messages,
@@ -161,6 +162,7 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
     """
     parsed = validated(ChatBody, with_parsed_messages(_supported(body, ChatBody), _parse_message))
     if not parsed.messages:
+        refuse_misplaced(body, ("prompt", "input"), "messages")
         return _without_prompt(parsed)
     tools = tools_of(parsed.tools or (), None, parallel=True)
     messages: list[Mapping[str, Any]] = []
@@ -171,8 +173,14 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
             path, in_result = f"messages.{index}.images", message.role == "tool"
             content = _with_images(message.content, message.images, path, earlier_images, in_result=in_result)
             earlier_images += len(message.images)
+        elif others := misplaced(body["messages"][index], f"messages.{index}", "images"):
+            content = joined([others, content])
         messages.append(_for_template(message, content))
-    return OllamaRequest(parsed, "answer", replace(_common(parsed, tools), messages=tuple(messages)))
+    if not earlier_images:
+        refuse_misplaced(body, ("images",), f"messages.{len(messages) - 1}.images")
+    warnings = _unread(body, ("prompt", "system", "images", "context", "suffix", "template"), "/api/chat")
+    noted = with_notes(messages, warnings)
+    return OllamaRequest(parsed, "answer", replace(_common(parsed, tools), messages=noted, warnings=tuple(warnings)))
 
 
 def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
@@ -182,8 +190,11 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
         raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
     parsed = validated(GenerateBody, _supported(body, GenerateBody))
     if not (parsed.prompt or parsed.suffix or parsed.images):
+        refuse_misplaced(body, ("messages", "input"), "prompt")
         return _without_prompt(parsed)
-    common = _common(parsed, None)
+    warnings = _unread(body, ("messages", "tools"), "/api/generate")
+    warnings += _unread(body, ("system", "context"), "fill-in-the-middle") if parsed.suffix else []
+    common = replace(_common(parsed, None), warnings=tuple(warnings))
     content = _with_images(parsed.prompt, parsed.images, "images") if parsed.images else parsed.prompt
     if parsed.suffix and parsed.images:
         raise BadParameter("images", "'images' with 'suffix'", expected="only one of them")
@@ -220,6 +231,11 @@ class ContextWriter:
 
 
 # --- parts ----------------------------------------------------------------------------------------
+
+
+def _unread(body: Mapping[str, Any], names: Sequence[str], reader: str) -> list[str]:
+    """Warnings for input that Ollama ignores, too."""
+    return [left_out(name, f"{reader} does not read it") for name in names if body.get(name)]
 
 
 def _conversation_in(context: list[int]) -> list[dict[str, Any]]:

@@ -28,7 +28,7 @@ from meshinfer.api.dialect import (
     token_logprob,
 )
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.images.parts import image_content, is_image_part, joined
+from meshinfer.api.images.parts import Content, UnreadablePart, attachment, is_image_part, joined, misplaced, with_notes
 from meshinfer.api.openai.request import OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.openai.tools import (
@@ -45,6 +45,7 @@ from meshinfer.api.request_fields import (
     Int,
     TextContent,
     Tolerant,
+    is_attachment,
     join_parts,
     parsed_arguments,
     positive_limit,
@@ -57,7 +58,7 @@ from meshinfer.api.request_fields import (
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import validated
+from meshinfer.api.validation import shown, validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import CallDelta
@@ -162,23 +163,31 @@ def _parse_message(index: int, message: Any) -> _Message:
     if isinstance(message, Mapping):
         message = without_nulls(message)
         refuse_misspelt(message, _Message.model_fields, f"messages.{index}")
-        if isinstance(parts := message.get("content"), list) and any(map(is_image_part, parts)):
-            return _with_images(message, parts, f"messages.{index}")
+        if isinstance(parts := message.get("content"), list) and any(map(is_attachment, parts)):
+            return _with_attachments(message, parts, f"messages.{index}")
     parsed = validated(_Message, message, f"messages.{index}")
     if parsed.content is None and parsed.role not in ("assistant", "tool", "function"):
         raise BadParameter(f"messages.{index}.content", f"message {index} has no content", expected="text")
+    if isinstance(message, Mapping) and (others := misplaced(message, f"messages.{index}")):
+        return parsed.model_copy(update={"content": joined([others, parsed.content or ""])})
     return parsed
 
 
-def _with_images(message: Mapping[str, Any], parts: list[Any], path: str) -> _Message:
-    texts = [{"type": "text", "text": ""} if is_image_part(part) else part for part in parts]
+def _with_attachments(message: Mapping[str, Any], parts: list[Any], path: str) -> _Message:
+    texts = [{"type": "text", "text": ""} if is_attachment(part) else part for part in parts]
     parsed = validated(_Message, {**message, "content": texts}, path)
     in_result = parsed.role in ("tool", "function")
-    content = joined(
-        image_content(part, f"{path}.content.{at}", in_result=in_result) if is_image_part(part) else join_parts([part])
-        for at, part in enumerate(parts)
-    )
+    content = joined(_part(part, f"{path}.content", at, in_result=in_result) for at, part in enumerate(parts))
     return parsed.model_copy(update={"content": content})
+
+
+def _part(part: Any, path: str, at: int, *, in_result: bool) -> Content:
+    if is_image_part(part):
+        return attachment(part, f"{path}.{at}", in_result=in_result)
+    if not is_attachment(part):
+        return join_parts([part])
+    what = f"'{path}' has part {at} of type {shown(part['type'])}"
+    return (UnreadablePart(part["type"][:64], BadParameter(path, what, expected="text or an image", do="remove it")),)
 
 
 @described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS))
@@ -198,15 +207,19 @@ def to_ask(body: ChatBody) -> GenerationInput:
         BadParameter: a field contradicts another one, or is malformed.
     """
     common = to_common_input(body, top_logprobs=(body.top_logprobs or 0) if body.logprobs else None)
+    warnings: list[str] = []
+    messages = with_notes([_for_template(message) for message in body.messages], warnings)
     return replace(
         common,
-        messages=tuple(_for_template(message) for message in body.messages),
+        messages=messages,
         continues_last=body.continue_final_message or body.messages[-1].prefix or body.messages[-1].partial,
         template_arguments=_template_arguments(body),
         max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),
         streams_calls=body.stream,
         truncates=body.truncation == "auto",
+        may_truncate="truncation" not in body.model_fields_set,
+        warnings=tuple(warnings),
     )
 
 
@@ -299,7 +312,8 @@ class ChatDialect(OpenAiDialect):
     # --- parts ----------------------------------------------------------------------------------
 
     def _dropped(self, usage: Usage) -> dict[str, Any]:
-        return {"dropped_messages": usage.dropped_messages} if self._truncates else {}
+        dropped = {"dropped_messages": usage.dropped_messages} if self._truncates or usage.dropped_messages else {}
+        return dropped | ({"warnings": usage.warnings} if usage.warnings else {})
 
     def _reason(self, reason: AnswerEnd) -> str:
         if reason == "malformed_call":

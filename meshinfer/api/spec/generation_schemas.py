@@ -37,6 +37,7 @@ class ChatCompletion(TypedDict):
     choices: list[_ChatChoice]
     usage: _OpenAiUsage
     nodes: NotRequired[list[str]]
+    warnings: NotRequired[list[str]]
     dropped_messages: NotRequired[int]
 
 

@@ -17,9 +17,11 @@ from meshinfer.base.polling import wait_until
 from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, Server, running
-from tests.api.embeddings.backend import CAT, CLS, EMBEDDER, MAX_TOKENS, RERANKER, SEP, EmbeddingBackend
+from tests.api.embeddings.backend import CAT, CLS, EMBEDDER, MAX_TOKENS, RERANKER, SEP, WORDS, EmbeddingBackend
 
 LONG = "cat " * 40
+FOREIGN = [WORDS.index(each) for each in (":", "##x", ":", "##z", ":", "##q", ":", "##j")]
+"""The model's tokenizer never continues a word after a colon."""
 RERANK = {"model": RERANKER, "query": "cat", "documents": ["dog", {"text": "cat cat"}, "the"]}
 
 
@@ -96,6 +98,11 @@ async def test_bad_requests_are_refused_before_any_model_loads(server: Server, b
             "length is 16 tokens. However, your input resulted in 42",
         ),
         ("/v1/embeddings", {**embed, "input": [[5, 90000]]}, "check_embedding_ctx_length=False"),
+        ("/v1/embeddings", {**embed, "input": LONG}, "meshinfer config set truncate_embeddings true"),
+        ("/v1/embeddings", {**embed, "input": [FOREIGN]}, "not from the tokenizer of fake/embedder"),
+        ("/api/embeddings", embed, "Send it in 'prompt'"),
+        ("/api/embed", {"model": EMBEDDER, "prompt": "cat"}, "Send it in 'input'"),
+        ("/api/embed", {**embed, "images": ["aGk="]}, "takes only text"),
         ("/v1/embeddings", {**embed, "input": []}, "empty list"),
         ("/v1/embeddings", {**embed, "input": ["cat", None]}, "'input.1' is missing"),
         ("/v1/embeddings", {**embed, "input": [[]]}, "'input.0'"),
@@ -117,6 +124,25 @@ async def test_bad_requests_are_refused_before_any_model_loads(server: Server, b
     assert (await server.http("POST", "/v1/embeddings", json={**embed, "model": "no/such"})).status_code == 404
     assert not backend.embedded
     assert not backend.requests
+
+
+async def test_doubtful_input_that_is_accepted_gets_a_warning(tmp_path: Path, backend: EmbeddingBackend):
+    async with running(tmp_path, backend=backend, truncate_embeddings=True, check_token_ids=False) as server:
+        for path, body, words in (
+            ("/v1/embeddings", {"input": ["cat", LONG, LONG]}, "'input[1]' and 1 more: truncated to 16 tokens"),
+            ("/v1/embeddings", {"input": FOREIGN}, "read as token ids of"),
+            ("/v1/embeddings", {"input": "猫と犬"}, "no tokens for much of the text"),
+            ("/api/embed", {"input": "cat", "dimensions": 5}, "have only 4"),
+            ("/v1/rerank", {**RERANK, "documents": [LONG]}, "truncated"),
+        ):
+            response = await server.http("POST", path, json={"model": EMBEDDER, **body})
+            assert words in response.headers["x-meshinfer-warning"] == response.json()["warnings"][0]
+        refused = await server.http("POST", "/api/embed", json={"model": EMBEDDER, "input": LONG, "truncate": False})
+        assert refused.status_code == 400
+
+
+async def test_ids_between_the_special_tokens_are_trusted(server: Server):
+    assert "warnings" not in await _post(server, "/v1/embeddings", {"input": [[CLS, *FOREIGN, SEP], "cat"]})
 
 
 async def test_failures_have_their_status(server: Server, backend: EmbeddingBackend):

@@ -274,6 +274,24 @@ async def test_unusable_and_surplus_images_of_results_become_notes(tmp_path: Pat
         assert [f"[{tokens}]" in prompt for tokens in (1, 2, 3)] == [False, True, True]
 
 
+async def test_a_damaged_image_of_an_earlier_turn_becomes_a_note(tmp_path: Path):
+    async with seeing(tmp_path) as server:
+        turns = [_user({"type": "image_url", "image_url": "aGk="}, _url(2)), _user(_text("and?"))]
+        (warning,) = (await _post(server, CHAT, messages=turns))["warnings"]
+        assert "not an image in a known format" in warning
+        assert "[an image, which you cannot read][2]" in _prompt(server)
+
+
+async def test_a_stored_chain_outlives_the_memory_for_its_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    memory = ResponseMemory(image_limit_bytes=len(data_url(128)) + 1)
+    monkeypatch.setattr("meshinfer.api.openai.responses.request.ResponseMemory", lambda: memory)
+    async with seeing(tmp_path) as server:
+        last = None
+        for part in (_input(1), _input(2), _text("and?")):
+            last = (await _post(server, "/v1/responses", input=[_user(part)], previous_response_id=last))["id"]
+        assert 0 < _prompt(server).index("[an image, which you cannot read]") < _prompt(server).index("[2]")
+
+
 async def test_errors_name_the_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(reader, "MAX_FILE_BYTES", 3000)
     monkeypatch.setattr(reader, "MAX_REQUEST_BYTES", 1000)
@@ -288,7 +306,7 @@ async def test_errors_name_the_image(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ([data_url()] * (MAX_IMAGES + 1), f"expected at most {MAX_IMAGES}"),
     ]
     async with seeing(tmp_path) as server:
-        cases.append(([f"{server.url}/cat.png"], "`meshinfer up --fetch-image-urls`"))
+        cases.append(([f"{server.url}/cat.png"], "`meshinfer config set fetch_image_urls true`"))
         for urls, message in cases:
             parts = [{"type": "image_url", "image_url": url} for url in urls]
             error = (await _post(server, CHAT, 400, messages=[_user(*parts)]))["error"]

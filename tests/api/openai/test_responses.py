@@ -74,7 +74,6 @@ def test_fields_without_effect_and_nulls_are_ignored():
     harmless = {
         "include": ["reasoning.encrypted_content"],
         "client_metadata": {},
-        "truncation": "disabled",
         "user": "a",
     }
     nulls = dict.fromkeys(("instructions", "tools", "reasoning", "text", "background", "store", "previous_response_id"))

@@ -1,8 +1,8 @@
 """Converts the input items of OpenAI's Responses to the messages that chat templates expect. Pure.
 
 One response of a model is several items: its reasoning, its text, and each of its tool calls. Templates expect them in one
-message, so items of the assistant are joined until something else follows. Unsupported content is rejected by
-name, except in a tool result, where a placeholder replaces it: agents resend results with every later request.
+message, so items of the assistant are joined until something else follows. `images.parts` decides about unsupported
+content and items.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.images.parts import Content, image_content, is_image_part, joined
+from meshinfer.api.images.parts import Content, UnreadablePart, attachment, is_image_part, joined, misplaced, with_notes
+from meshinfer.api.openai.responses.store import unknown_item
 from meshinfer.api.openai.responses.tools import shown_name
 from meshinfer.api.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.validation import shown, what_is
@@ -37,8 +38,10 @@ def items_of(given: Any) -> tuple[Item, ...]:
     return tuple(given)
 
 
-def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[dict[str, Any], ...]:
-    """The conversation, beginning with the instructions if there are any.
+def template_messages(
+    instructions: str | None, items: Sequence[Item], warnings: list[str] | None = None
+) -> tuple[dict[str, Any], ...]:
+    """The conversation, beginning with the instructions if there are any. `warnings`: see `with_notes`.
 
     Raises:
         BadParameter: an item is malformed, or unsupported.
@@ -50,12 +53,19 @@ def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[
             turns[-1].append(message)
         else:
             turns.append([message])
-    return tuple(map(_joined, turns))
+    return with_notes([*map(_joined, turns)], warnings)
+
+
+def without_image_data(item: Item) -> Item:
+    """The item with only the types of its image parts. They become notes."""
+    lists = {name: parts for name in ("content", "output") if isinstance(parts := item.get(name), list)}
+    emptied = {"type": "input_image"}
+    return {**item, **{name: [emptied if is_image_part(part) else part for part in lists[name]] for name in lists}}
 
 
 def _continues(last: Item, message: Item) -> bool:
     """Whether both belong to one response, which has reasoning, then text, then calls."""
-    only_calls_follow = "tool_calls" in last or last["content"]
+    only_calls_follow = "tool_calls" in last or (last["content"] and isinstance(last["content"], str))
     return last["role"] == message["role"] == "assistant" and ("tool_calls" in message or not only_calls_follow)
 
 
@@ -77,12 +87,17 @@ def _message(item: Item, path: str) -> dict[str, Any]:
             if role not in ("system", "developer", "user", "assistant"):
                 known = "'system', 'developer', 'user' or 'assistant'"
                 raise BadParameter(f"{path}.role", what_is(f"{path}.role", role), expected=known)
-            return {"role": role, "content": _content(item.get("content"), f"{path}.content")}
+            content = _content(item.get("content"), f"{path}.content")
+            if isinstance(content, str) and (others := misplaced(item, path)):
+                content = joined([others, content])
+            return {"role": role, "content": content}
+        case "item_reference":  # those that the node remembers are replaced by now
+            return _assistant(content=(UnreadablePart("an earlier message", unknown_item(item, path)),))
         case "reasoning":
             given = "content" if item.get("content") else "summary"
             thoughts = _content(item.get(given) or "", f"{path}.{given}", separator="\n")
             if not isinstance(thoughts, str):
-                raise BadParameter(f"{path}.{given}", f"'{path}.{given}' has an image", expected="text")
+                raise BadParameter(f"{path}.{given}", f"'{path}.{given}' has an attachment", expected="text")
             return _assistant(reasoning_content=thoughts)
         case "function_call":
             name = shown_name(text_field(item, "name", path), item.get("namespace"))
@@ -102,7 +117,8 @@ def _message(item: Item, path: str) -> dict[str, Any]:
         case kind:
             what = f"'{path}' is of type {shown(kind)}"
             known = "messages, reasoning, function calls and custom tool calls, with their outputs"
-            raise UnsupportedParameter(f"{path}.type", what, expected=known, do="leave it out")
+            refusal = UnsupportedParameter(f"{path}.type", what, expected=known, do="leave it out")
+            return _assistant(content=(UnreadablePart(f"an item of type {shown(kind)}", refusal),))
 
 
 def _call(item: Item, path: str, name: str, arguments: Any) -> dict[str, Any]:
@@ -129,12 +145,7 @@ def _parts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[Content]
             yield text_field(part, "text", where)
         elif kind == "refusal":
             yield text_field(part, "refusal", where)
-        elif is_image_part(part):
-            yield image_content(part, where, in_result=in_result)
         elif not isinstance(kind, str):
             raise BadParameter(where, f"'{where}' is {shown(part)}", expected="a part with a type and a text")
-        elif in_result:
-            yield f"[{kind}, which you cannot read]"
         else:
-            what = f"'{where}' is of type {shown(kind)}"
-            raise UnsupportedParameter(where, what, expected="text or an image", do="remove it")
+            yield attachment(part, where, in_result=in_result)

@@ -19,10 +19,10 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
-from meshinfer.api.openai.responses.items import Item, items_of, template_messages
+from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
 from meshinfer.api.openai.responses.output import ResponsesDialect
 from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
-from meshinfer.api.openai.responses.tools import callable_tools, offered_tools
+from meshinfer.api.openai.responses.tools import callable_tools, hosted_tool_warnings, offered_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
@@ -132,14 +132,16 @@ class ResponsesApi(Endpoints):
         parsed = parse_responses(body)
         previous = self._memory.previous(parsed.previous_response_id) if parsed.previous_response_id else None
         given = items_of(parsed.input or [])
-        new = tuple(self._memory.referred(item, f"input.{index}") for index, item in enumerate(given))
+        new = tuple(self._resolved(item, f"input.{index}") for index, item in enumerate(given))
         items = (*previous.items, *new) if previous else new
         if not 0 < len(items) <= MAX_MESSAGES:
             raise BadParameter("input", f"the conversation has {len(items)} items", expected=f"1 to {MAX_MESSAGES}")
         offered = offered_tools(parsed.tools or ())
+        warnings = hosted_tool_warnings(parsed.tools or ())
+        messages = template_messages(parsed.instructions, items, warnings)
         asked = GenerationInput(
             model_id=model_id_of(parsed.model),
-            messages=template_messages(parsed.instructions, items),
+            messages=messages,
             template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
             max_new_tokens=positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
@@ -147,12 +149,16 @@ class ResponsesApi(Endpoints):
             streams_calls=parsed.stream,
             answer_format=answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
+            may_truncate="truncation" not in parsed.model_fields_set,
+            warnings=tuple(warnings),
         )
         image_bytes = dict(previous.image_bytes) if previous else {}
         new_image_bytes = sum(len(image.data) for image in sources_in(asked.messages)) - sum(image_bytes.values())
         if new_image_bytes:
             image_bytes[facts.request_id] = new_image_bytes
         size_bytes = len(to_json_in_steps(new)) - new_image_bytes + (previous.size_bytes if previous else 0)
+        if previous and sum(image_bytes.values()) > self._memory.image_limit_bytes:  # otherwise it is not stored at all
+            items, image_bytes = (*map(without_image_data, previous.items), *new), {facts.request_id: new_image_bytes}
 
         def keep(response: Mapping[str, Any]) -> None:
             if parsed.store:
@@ -170,6 +176,13 @@ class ResponsesApi(Endpoints):
             keep=keep,
         )
         return with_sampling(asked, parsed), dialect
+
+    def _resolved(self, item: Item, path: str) -> Item:
+        """A reference that is unknown, as after a restart, is left to `template_messages`."""
+        try:
+            return self._memory.referred(item, path)
+        except BadParameter:
+            return {**item, "type": "item_reference"}
 
     @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse)
     async def _get(self, request: Request) -> Response:

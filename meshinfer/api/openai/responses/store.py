@@ -27,6 +27,12 @@ class UnknownPrevious(BadParameter):
     code = "previous_response_not_found"
 
 
+def unknown_item(reference: Mapping[str, Any], path: str) -> BadParameter:
+    """The error for a reference to an item that is not stored."""
+    what = f"'{path}' refers to the item {str(reference.get('id'))[:64]!r}, which this node does not remember"
+    return BadParameter(path, what, do="send the item itself; clients do that with `store: false`")
+
+
 @dataclass(frozen=True, slots=True)
 class Remembered:
     """A complete response."""
@@ -45,7 +51,7 @@ class ResponseMemory:
     """By the id of the response. Used from several threads."""
 
     def __init__(self, limit_bytes: int = MEMORY_BYTES, image_limit_bytes: int = IMAGE_MEMORY_BYTES) -> None:
-        self._limit_bytes, self._image_limit_bytes = limit_bytes, image_limit_bytes
+        self._limit_bytes, self.image_limit_bytes = limit_bytes, image_limit_bytes
         self._image_users = Counter[tuple[str, int]]()
         """The number of responses that have each entry of `image_bytes`."""
         self._size_bytes = 0
@@ -55,7 +61,7 @@ class ResponseMemory:
 
     def keep(self, remembered: Remembered) -> None:
         """Store a response, and evict the oldest ones beyond the limit."""
-        if sum(remembered.image_bytes.values()) > self._image_limit_bytes:
+        if sum(remembered.image_bytes.values()) > self.image_limit_bytes:
             return
         self._image_users.update(remembered.image_bytes.items())
         self._by_id[remembered.response["id"]] = remembered
@@ -63,7 +69,7 @@ class ResponseMemory:
         self._size_bytes += remembered.size_bytes
         while self._size_bytes > self._limit_bytes:
             self.forget(next(iter(self._by_id)))
-        while sum(size_bytes for _, size_bytes in self._image_users) > self._image_limit_bytes:
+        while sum(size_bytes for _, size_bytes in self._image_users) > self.image_limit_bytes:
             self.forget(next(key for key, each in self._by_id.items() if each.image_bytes))
 
     def previous(self, response_id: str) -> Remembered:
@@ -87,11 +93,9 @@ class ResponseMemory:
         is_short = "type" not in item and "role" not in item and "id" in item
         if not (is_short or item.get("type") == "item_reference"):
             return item
-        item_id = str(item.get("id"))
-        found = self._items.get(item_id)
+        found = self._items.get(str(item.get("id")))
         if found is None:
-            what = f"'{path}' refers to the item {item_id[:64]!r}, which this node does not remember"
-            raise BadParameter(path, what, do="send the item itself; clients do that with `store: false`")
+            raise unknown_item(item, path)
         return found
 
     def get(self, response_id: str) -> Mapping[str, Any]:

@@ -18,6 +18,7 @@ from typing import Any
 
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import left_out
 from meshinfer.api.openai.tools import FunctionDefinition, chosen
 from meshinfer.api.request_fields import parsed_arguments
 from meshinfer.api.validation import shown, validated
@@ -58,7 +59,7 @@ def offered_tools(tools: Sequence[Any]) -> dict[str, Offered]:
         BadParameter: a definition is malformed.
         UnsupportedParameter: a tool cannot be offered, or OpenAI would run all of them.
     """
-    hosted = [tool for tool in tools if isinstance(tool, Mapping) and str(tool.get("type")).startswith(_HOSTED)]
+    hosted = [tool for tool in tools if _is_hosted(tool)]
     if hosted and len(hosted) == len(tools):
         what = f"{shown(hosted[0]['type'])} is a tool hosted by OpenAI, which is not supported"
         raise UnsupportedParameter("tools", what, do="define a function that your program runs")
@@ -69,6 +70,15 @@ def offered_tools(tools: Sequence[Any]) -> dict[str, Offered]:
         for offered in _offered(tool, f"tools.{index}", None)
     )
     return {offered.function.name: offered for offered in found}
+
+
+def hosted_tool_warnings(tools: Sequence[Any]) -> list[str]:
+    """A warning for each tool that OpenAI would run."""
+    return [left_out(f"tools.{at}", "only OpenAI runs this tool") for at, tool in enumerate(tools) if _is_hosted(tool)]
+
+
+def _is_hosted(tool: Any) -> bool:
+    return isinstance(tool, Mapping) and str(tool.get("type")).startswith(_HOSTED)
 
 
 def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:

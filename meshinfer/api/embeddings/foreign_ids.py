@@ -1,0 +1,82 @@
+"""Recognises token ids of another tokenizer, such as the cl100k ids that LangChain sends by default. Pure.
+
+They may all be in the model's vocabulary, and give a meaningless vector. Read as the model's tokens, they leave traces:
+
+- tokens that the model's tokenizer would not choose for their own text, such as BERT's `[unused7]`
+- words that change their script in the middle
+- cl100k's ids of frequent words, instead of the model's
+
+The thresholds favour the model's own ids, so a few foreign ones may pass.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Sequence
+from itertools import groupby, pairwise
+
+from meshinfer.text.interface import TextSide
+
+_FREQUENT = {
+    ".": 13, ",": 11, "?": 30, "The": 791, "What": 3923, "How": 4438, "This": 2028, " the": 279, " of": 315, " and": 323,
+    " to": 311, " a": 264, " in": 304, " is": 374, " that": 430, " for": 369, " it": 433, " with": 449, " as": 439,
+    " was": 574, " on": 389, " are": 527, " be": 387, " by": 555, " this": 420, " from": 505, " or": 477, " at": 520,
+    " an": 459, " not": 539, " you": 499, " have": 617,
+}  # fmt: skip
+"""With their ids in cl100k_base."""
+_PROBE = "a. a, a?\nThe\nWhat\nHow\nThis" + "".join(word for word in _FREQUENT if word.startswith(" "))
+_EAST_ASIAN = ("CJK", "HIRAGANA", "KATAKANA", "HANGUL", "IDEOGRAPHIC", "FULLWIDTH", "HALFWIDTH")
+_BESIDE_LATIN = frozenset(
+    ("CJK", "THAI", "LAO", "KHMER", "MYANMAR", "GREEK", "MODIFIER", "MICRO", "MASCULINE", "FEMININE")
+)
+"""Real texts have these next to Latin letters, without a space."""
+
+_SAMPLE_INPUTS, _SAMPLE_TOKENS = 8, 256
+"""Each input is a call to the tokenizer, which may be on another node."""
+_LEAST_TRACES, _LEAST_SHARE = 3, 0.1
+"""With less, ids that a client has cut or concatenated would count as foreign."""
+_SURE_FREQUENT, _SURE_SHARE = 4, 0.4
+"""So many frequent ids need no other trace."""
+_WORD_TOKENS = 6
+"""A window of a longer text may begin with so many tokens of a cut word."""
+
+
+def are_foreign(inputs: Sequence[Sequence[int]], model: TextSide) -> bool:
+    """Whether the ids of one client are evidently not the model's. Call this in a thread."""
+    own = model.encode_answer(_PROBE)
+    if _flaws(own, model):  # its tokens do not decode faithfully, so traces prove nothing
+        return False
+    flaws = frequent = tokens = 0
+    for whole in sorted(inputs, key=len)[-_SAMPLE_INPUTS:]:
+        ids = whole[:_SAMPLE_TOKENS]
+        distinct = set(ids)
+        flaws += _flaws(ids, model)
+        frequent += len(distinct.intersection(_FREQUENT.values())) - len(distinct.intersection(own))
+        tokens += len(distinct)
+    least, share = (_LEAST_TRACES, _LEAST_SHARE) if flaws else (_SURE_FREQUENT, _SURE_SHARE)
+    return flaws + frequent >= max(least, share * tokens)
+
+
+def _flaws(ids: Sequence[int], model: TextSide) -> int:
+    """The number of traces that do not depend on which tokenizer the ids are from."""
+    pieces = [model.token_text(each)[0] for each in ids]
+    chosen = set(model.encode_text(model.prompt_text(ids), add_special=False))
+    chosen |= {each for each, piece in zip(ids, pieces, strict=True) if piece.isspace()}  # tokenizers trim texts
+    start = next((at for at, piece in enumerate(pieces[:_WORD_TOKENS]) if piece.startswith(" ")), _WORD_TOKENS)
+    flaws = len({tuple(run) for is_chosen, run in groupby(ids[start:], chosen.__contains__) if not is_chosen})
+    seams = {(_script(one[-1:]), _script(other[:1])) for one, other in pairwise(pieces)}
+    flaws += sum(_is_odd({*seam}) for seam in seams)
+    # A list of languages has many scripts, and ColBERT's markers are unused tokens. So these only add to other traces.
+    scripts = {_script(piece[-1:]) for piece in pieces} - {""}
+    return flaws and flaws + max(0, len(scripts) - 2) + sum("[unused" in piece for piece in set(pieces))
+
+
+def _script(letter: str) -> str:
+    """Such as `LATIN`. Empty for other characters than letters."""
+    name = unicodedata.name(letter, "").partition(" ")[0] if letter.isalpha() else ""
+    return "CJK" if name.startswith(_EAST_ASIAN) else name
+
+
+def _is_odd(scripts: set[str]) -> bool:
+    """Whether adjacent letters in these scripts are rare."""
+    return len(scripts - {""}) > 1 and not ("LATIN" in scripts and scripts & _BESIDE_LATIN)
