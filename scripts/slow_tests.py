@@ -12,22 +12,42 @@ ROOT = Path(__file__).parents[1]
 PASSED = ROOT / "build" / "slow-tests-passed.txt"
 NO_TESTS = 5
 """pytest's exit code for a part without slow tests."""
+_OPTIONS = ("-rfEs", "--hypothesis-profile=full")
+WINE_PARTS = {
+    "system": "system base caches serving",
+    "network": "transport mesh/test_address_book.py mesh/test_discovery_libp2p.py mesh/test_lan_access.py",
+    "models": "models releases text/test_library.py text/test_text_process.py",
+    "cli": "cli",
+    "api": "api/admin api/images api/test_auth.py api/test_connections.py api/test_page.py api/test_robustness.py",
+    "engines": "engine/test_windows.py engine/test_conformance.py engine/llama engine/embedding engine/mlx/test_loader.py",
+    "runners": "pipeline/test_block_writer.py pipeline/test_channel*.py pipeline/test_*runner*.py",
+    "agents": "e2e",
+}
+"""Patterns in `tests`, for the code that uses files, sockets, processes or native libraries. The rest is the same on Windows."""
 
 
 def all_parts() -> dict[str, list[str]]:
-    """Commands by name. A part is a directory of tests, or one file of the end-to-end tests."""
+    """Commands by name. A part of the slow tests is a directory, or one file of the end-to-end tests."""
     groups: dict[str, list[str]] = {}
     for path in sorted(each.relative_to(ROOT) for each in ROOT.glob("tests/**/test_*.py")):
         if "node_modules" not in path.parts and path.name != "test_wine_and_linux.py":  # that one is wine/mixed
             group = path if path.parent.name == "e2e" else path.parent
             groups.setdefault(group.as_posix(), []).append(path.as_posix())
     return {
-        **{name: ["scripts/test", "-m", "slow", "-rfEs", *files] for name, files in groups.items()},
+        **{name: ["scripts/test", "-m", "slow", *_OPTIONS, *files] for name, files in groups.items()},
+        "tests/properties": ["scripts/test", "-m", "hypothesis and not slow", *_OPTIONS],
         "wine/mixed": ["scripts/test-windows", "--mixed"],
-        # On Windows a test's timeout ends its process; xdist then starts another.
-        **{f"wine/{name}": ["scripts/test-windows", "-n1", "-m", "not slow", *files] for name, files in groups.items()},
+        **{f"wine/tests/{name}": _under_wine(patterns) for name, patterns in WINE_PARTS.items()},
         "chaos": ["scripts/chaos"],
     }
+
+
+def _under_wine(patterns: str) -> list[str]:
+    paths = [
+        path.relative_to(ROOT).as_posix() for each in patterns.split() for path in sorted(ROOT.glob(f"tests/{each}"))
+    ]
+    # On Windows a test's timeout ends its process; xdist then starts another.
+    return ["scripts/test-windows", "-n1", "-m", "windows or not slow", *paths]
 
 
 def passed_parts(record: Path) -> set[str]:

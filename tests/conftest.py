@@ -15,6 +15,7 @@ from hypothesis import settings
 
 from meshinfer.api import inference
 from meshinfer.transport.vendored import find_libp2p
+from tests import FULL_EXAMPLES
 from tests.reporting import PLATFORM_SKIP
 
 find_libp2p()
@@ -30,8 +31,9 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
 
 # A deadline per example would fail on a busy machine. Every run has the same examples; `--hypothesis-profile random` tries others.
-settings.register_profile("meshinfer", deadline=None, derandomize=True)
-settings.register_profile("random", deadline=None, derandomize=False)
+settings.register_profile("meshinfer", deadline=None, derandomize=True, max_examples=FULL_EXAMPLES // 3)
+settings.register_profile("full", deadline=None, derandomize=True, max_examples=FULL_EXAMPLES)
+settings.register_profile("random", deadline=None, derandomize=False, max_examples=FULL_EXAMPLES)
 settings.load_profile("meshinfer")
 
 
@@ -39,6 +41,21 @@ IS_WINDOWS = sys.platform == "win32"
 IS_WINE = sys.platform == "win32" and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
 REAL_AGENTS_SHARE = 0.75
 """Files with real agents start within this share of a run. With more, a long one may run alone at the end."""
+LONG_FILES = (
+    "e2e/test_features.py",
+    "sim/test_chaos.py",
+    "e2e/test_wifi_gaps.py",
+    "e2e/test_mesh_loses.py",
+    "pipeline/test_runner.py",
+    "e2e/test_cli_up.py",
+    "e2e/test_demo.py",
+    "e2e/test_mesh_serves.py",
+    "e2e/test_llama_engine.py",
+    "releases/test_mixed_mesh.py",
+    "e2e/test_failing_devices.py",
+    "e2e/test_coding_agents.py",
+)
+"""Each takes over a minute, so they start in the first half. A process reserves up to three files, which no other can take."""
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -66,7 +83,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for directory, paths in directories.items()
         for index, path in enumerate(paths)
     }
-    items.sort(key=lambda item: starts[item.path])
+    starts |= {Path(__file__).parent / name: index / len(LONG_FILES) / 2 for index, name in enumerate(LONG_FILES)}
+    items.sort(key=lambda item: (starts[item.path], item.path))
 
 
 @pytest.fixture(scope="module", autouse=True)

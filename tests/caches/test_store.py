@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore, CacheLimits, ModelUsage
+from tests import examples
 from tests.caches.store_kit import BLOCK_BYTES, KIND, LAYERS, Clock, block, conversation, put_chain, reach
 
 FIRST = conversation(1).name(128)
@@ -101,7 +102,7 @@ def test_a_block_that_cannot_fit_evicts_nothing(store: BlockStore) -> None:
     assert store.read(KIND, FIRST, LAYERS) == block(FIRST)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=examples(30), deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(2, 7), st.integers(0, 2), st.integers(0, 1)), max_size=8))
 def test_eviction_leaves_no_tail_without_its_beginning(chains: list[tuple[int, int, int, int]]) -> None:
     store = BlockStore(None, clock := Clock())

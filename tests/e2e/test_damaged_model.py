@@ -42,7 +42,7 @@ def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
     wait_until(lambda: all(i["state"] == "broken" for i in instances(mesh.url("solo"))), 20, "nothing is served")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_invalid_header_is_reported(mesh: LocalMesh) -> None:
     weights = next((mesh.directory / "store").glob("*/model.gguf"))
     with weights.open("r+b") as file:

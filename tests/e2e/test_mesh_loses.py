@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from meshinfer_testing.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
+from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import (
     FRANCE,
@@ -130,7 +131,7 @@ def killed_for_memory(pid: int) -> None:
     assert kill_for_memory(pid) >= 1
 
 
-@pytest.mark.parametrize("kill", [killed_by_hand, killed_for_memory])
+@pytest.mark.parametrize("kill", slow_except([killed_by_hand, killed_for_memory], [killed_for_memory]))
 def test_killed_runner_is_restarted_without_moving_other_seats(
     mesh: LocalMesh, story: str, kill: Callable[[int], None]
 ) -> None:

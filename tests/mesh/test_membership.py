@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.membership import MAX_ACCUSERS, MAX_MEMBERS, TRANSITIONS, FailureTimeouts, Membership
+from meshinfer.mesh.membership import MAX_ACCUSERS, TRANSITIONS, FailureTimeouts, Membership
 from meshinfer.mesh.membership_events import (
     Accused,
     AskOthers,
@@ -463,15 +463,16 @@ def test_dead_nodes_are_eventually_forgotten() -> None:
     assert machine.next_wakeup() is None
 
 
-def test_the_member_list_is_bounded() -> None:
+def test_the_member_list_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshinfer.mesh.membership.MAX_MEMBERS", 100)
     machine = Membership()
-    for index in range(MAX_MEMBERS + 50):
+    for index in range(150):
         node = NodeId(f"n{index}")
         machine.handle(Connected(node), index * 0.01)
         machine.handle(Disconnected(node), index * 0.01)
         machine.handle(OthersDoNot(node, 0), index * 0.01)
         machine.handle(RedialFailed(node), index * 0.01)
-    assert len(machine.members()) <= MAX_MEMBERS
+    assert len(machine.members()) <= 100
 
 
 # --- all transitions ------------------------------------------------------------------------------

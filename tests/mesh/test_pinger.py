@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshinfer.mesh.pinger import PING_AT_LEAST_SECONDS, SILENCE_SECONDS, PingSchedule
+from tests import examples
 
 
 def exchange(rtt: float, seconds: float, *, one_way_only: bool = False) -> tuple[list[float], list[float]]:
@@ -66,7 +67,7 @@ def test_a_neighbour_that_does_not_answer_is_pinged_although_it_is_heard() -> No
 
 
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=5)
+@settings(max_examples=examples(5))
 def test_pings_to_several_neighbours_synchronise(rng: random.Random) -> None:
     names = range(5)
     turns = {one: {n: PingSchedule(-rng.random(), one < n) for n in names if n != one} for one in names}

@@ -24,6 +24,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.codec import decode, encode
+from tests import examples
 from tests.planning.planning_cases import (
     ANYTHING,
     LARGE,
@@ -42,7 +43,7 @@ from tests.planning.planning_cases import (
 # --- properties ---------------------------------------------------------------------------------
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(topologies(), models(), workloads)
 def test_plans_are_complete_legal_and_within_memory(topology, card, workload):
     preview = plan(topology, card, workload, ANYTHING)
@@ -73,7 +74,7 @@ def test_chosen_plan_agrees_with_brute_force(topology, card, workload):
         assert best * (1 - 1e-9) <= preview.plans[0].prediction.objective_seconds <= best * 1.002
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(topologies(most=6), models(most_layers=8), workloads)
 def test_fit_minimises_nodes_and_then_link_time(topology, card, workload):
     preview = plan(topology, card, replace(workload, objective="fit"), ANYTHING)
@@ -82,7 +83,7 @@ def test_fit_minimises_nodes_and_then_link_time(topology, card, workload):
     assert best == (chosen and (len(chosen.memory), cycle_nanoseconds(topology, chosen.placement.node_ids)))
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(topologies(most=8), models(), workloads, st.randoms(use_true_random=False))
 def test_order_of_the_input_does_not_matter(topology, card, workload, rng):
     cards, links = list(topology.nodes), list(topology.links)
@@ -93,7 +94,7 @@ def test_order_of_the_input_does_not_matter(topology, card, workload, rng):
     )
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(topologies(), models(), workloads, st.data())
 def test_more_memory_never_turns_a_plan_into_a_refusal(topology, card, workload, data):
     before = plan(topology, card, workload, ANYTHING)
@@ -111,7 +112,7 @@ def test_more_memory_never_turns_a_plan_into_a_refusal(topology, card, workload,
             assert now.objective_seconds <= then.objective_seconds * 1.002
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(topologies(), models(), workloads)
 def test_removing_an_unused_node_does_not_change_the_plan(topology, card, workload):
     before = plan(topology, card, workload, ANYTHING)
@@ -126,7 +127,7 @@ def test_removing_an_unused_node_does_not_change_the_plan(topology, card, worklo
         assert (after.placement, after.memory) == (choice.placement, choice.memory)
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(topologies(), models(), workloads)
 def test_plans_are_valid_manual_placements(topology, card, workload):
     for each in plan(topology, card, workload, ANYTHING).plans:
@@ -135,7 +136,7 @@ def test_plans_are_valid_manual_placements(topology, card, workload):
         assert replace(verdict, reason=each.reason) == each
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(topologies(), models(), workloads, st.booleans())
 def test_previews_survive_encoding(topology, card, workload, may_fetch):
     preview = plan(topology, card, workload, ANYTHING, may_fetch=may_fetch)
@@ -409,7 +410,7 @@ def test_refusal_of_a_too_small_mesh_has_numbers_and_advice():
     assert [each.nodes for each in preview.refusals[1:3]] == [("alpha",), ("beta",)]
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(topologies(), models(), workloads)
 def test_context_recommended_by_a_refusal_fits(topology, card, workload):
     roomy = replace(workload, context_tokens=min(4 * workload.context_tokens + 1024, card.max_context_tokens or 2**20))

@@ -28,7 +28,7 @@ from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import NodeSpeed, is_plausible
-from tests import slow_except
+from tests import examples, slow_except
 from tests.planning.planning_cases import models, topologies, workloads
 
 pytestmark = pytest.mark.ci
@@ -279,7 +279,7 @@ def test_more_bandwidth_is_never_slower_for_any_message(link, rate, message_byte
     )
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(), models(), timed, st.floats(1, 20), st.data())
 def test_more_bandwidth_never_predicts_worse(topology, card, workload, factor, data):
     if not topology.links:
@@ -292,7 +292,7 @@ def test_more_bandwidth_never_predicts_worse(topology, card, workload, factor, d
     assert seconds(after, card, workload) <= seconds(topology, card, workload) * SLACK
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(), models(), timed, st.data())
 def test_a_faster_machine_never_predicts_worse(topology, card, workload, data):
     node = data.draw(st.sampled_from(topology.nodes))
@@ -310,7 +310,7 @@ def test_a_faster_machine_never_predicts_worse(topology, card, workload, data):
     assert seconds(after, card, workload) <= seconds(topology, card, workload) * SLACK
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(), models(), timed, st.data())
 def test_dropping_a_node_never_improves_on_the_optimum_with_it(topology, card, workload, data):
     gone = data.draw(st.sampled_from(topology.nodes))
@@ -318,7 +318,7 @@ def test_dropping_a_node_never_improves_on_the_optimum_with_it(topology, card, w
     assert seconds(topology, card, workload) <= seconds(after, card, workload) * SLACK
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(most=4), models(), timed)
 def test_declined_nodes_would_slow_down_the_plan(topology, card, workload):
     preview = plan(topology, card, workload, ANYTHING)
@@ -331,7 +331,7 @@ def test_declined_nodes_would_slow_down_the_plan(topology, card, workload):
 # --- running placements ---------------------------------------------------------------------------
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(), models(), timed, st.data())
 def test_running_placement_stays_unless_the_gain_is_clear(topology, card, workload, data):
     free = plan(topology, card, workload, ANYTHING)
@@ -353,7 +353,7 @@ def test_running_placement_stays_unless_the_gain_is_clear(topology, card, worklo
 # --- constraints ----------------------------------------------------------------------------------
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(topologies(), models(), workloads, st.data())
 def test_layers_set_by_the_operator_are_respected(topology, card, workload, data):
     free = plan(topology, card, workload, ANYTHING)
@@ -370,7 +370,7 @@ def test_layers_set_by_the_operator_are_respected(topology, card, workload, data
         assert isinstance(validate_placement(each.placement, topology, card), Plan)
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(topologies(), models(), workloads, st.integers(0, 30))
 def test_memory_limits_are_respected(topology, card, workload, mib):
     node = topology.nodes[0]

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from scripts.slow_tests import ROOT, all_parts, run
+from scripts.slow_tests import ROOT, WINE_PARTS, all_parts, run
 
 
 def test_every_file_is_in_one_part() -> None:
@@ -11,6 +11,14 @@ def test_every_file_is_in_one_part() -> None:
     files = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
     others = [file for file in files if words.count(file) != 1 and "node_modules" not in file]
     assert others == ["tests/e2e/test_wine_and_linux.py"]
+
+
+def test_every_test_for_windows_runs_under_wine() -> None:
+    matches = [list(ROOT.glob(f"tests/{each}")) for patterns in WINE_PARTS.values() for each in patterns.split()]
+    assert all(matches)
+    chosen = {Path(__file__)}.union(*matches)
+    marked = [path for path in ROOT.glob("tests/**/test_*.py") if b"mark.windows" in path.read_bytes()]
+    assert [path.name for path in marked if chosen.isdisjoint((path, *path.parents))] == []
 
 
 def test_only_failed_parts_are_repeated_until_all_have_passed(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from meshinfer.mesh.own_card import OwnCard
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.network import SimNetwork, SimTransport
 from meshinfer.testing.probes import SimProbes
+from tests import examples
 
 
 class SimulatedMesh:
@@ -104,6 +105,8 @@ def run_simulation(
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
-def simulation(examples: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Run a test with `examples` schedules, the same ones each time, without a time limit for each."""
-    return settings(max_examples=examples, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+def simulation(schedules: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Run a test with up to this many schedules, the same ones each time, without a time limit for each."""
+    return settings(
+        max_examples=examples(schedules), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck)
+    )

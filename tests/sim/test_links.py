@@ -33,7 +33,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import LinkSpeed
 from meshinfer.transport.probe_channel import LATENCY_BYTES, MAX_BURST_BYTES
-from tests import slow_except
+from tests import examples, slow_except
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 
 FAST = LinkSpeed(0.1e-3, 110e6, 40e-6)
@@ -81,7 +81,7 @@ def near(value: float, truth: float, share: float = 0.35) -> bool:
 
 
 @settings(
-    max_examples=5,
+    max_examples=examples(5),
     deadline=None,
     derandomize=True,
     suppress_health_check=list(HealthCheck),
@@ -466,7 +466,7 @@ async def test_links_requested_by_planners_are_announced_first(autojump_clock, t
     assert asked_for <= announced
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_probing_cost_of_a_node_does_not_grow_with_the_mesh(tmp_path: Path) -> None:
     spent: dict[int, float] = {}
 

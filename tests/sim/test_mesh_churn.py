@@ -79,7 +79,7 @@ def test_lost_node_is_detected_in_time_and_silent_one_is_doubtful_first(seed: in
     run_simulation(SimNetwork(random.Random(seed), 0.002), scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 async def test_thirty_nodes_detect_a_stopped_and_a_killed_node(autojump_clock, tmp_path: Path) -> None:
     async with simulated_mesh(tmp_path, SimNetwork(latency_seconds=0.002)) as sim:
         everyone = await sim.gather(30)

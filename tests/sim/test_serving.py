@@ -26,12 +26,13 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.placement import Seat
 from meshinfer.wire.messages import Lease, OpenChannel, Place, Placed, SeatRef
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
+from tests import examples
 from tests.sim import whole_agents
 
 SHORT_WAIT = {"node_wait_seconds": 10.0}
 seeds = st.integers(0, 2**32 - 1)
 few = settings(
-    max_examples=4,
+    max_examples=examples(4),
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     phases=[Phase.explicit, Phase.reuse, Phase.generate],  # shrinking a seed is useless

@@ -14,6 +14,7 @@ from meshinfer.transport.base import GossipReceived
 from meshinfer.transport.libp2p import Libp2pTransport, hardening
 from meshinfer.transport.libp2p.gossip import HEARTBEAT_SECONDS
 from meshinfer.transport.libp2p.identity import peer_id_of
+from tests import slow_except
 from tests.transport.real_transports import PATIENCE_SECONDS, Nodes, connect, next_event, until
 
 
@@ -131,7 +132,7 @@ async def drain_events(transport: Libp2pTransport) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("count", [3, 8])
+@pytest.mark.parametrize("count", slow_except([3, 8], [8]))
 async def test_every_node_keeps_two_to_four_gossip_neighbours(nodes: Nodes, count: int):
     transports: list[Libp2pTransport] = []
     for number in range(count):

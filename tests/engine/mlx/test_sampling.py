@@ -18,6 +18,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.engine.cpu_sampling import token_seed, uniform_noise
 from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
+from tests import examples
 
 SIZE = 50
 GREEDY = Sampling(seed=0, temperature=0.0)
@@ -52,7 +53,7 @@ inputs = st.builds(SampleInput, samplings, st.integers(0, 10_000), st.just(HISTO
 
 
 @given(rows=st.lists(st.tuples(st.integers(0, 1000), inputs), min_size=1, max_size=5), data=st.data())
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 def test_token_does_not_depend_on_other_rows(rows: list[tuple[int, SampleInput]], data: st.DataObject) -> None:
     together = sample_tokens(mx.stack([logits_for(seed) for seed, _ in rows]), [draw for _, draw in rows])
     order = data.draw(st.permutations(range(len(rows))))

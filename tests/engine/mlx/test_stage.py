@@ -19,7 +19,7 @@ from meshinfer.engine.mlx.buffers import byte_count, from_bytes, spec_of, to_byt
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, is_overridden
-from tests import slow_except
+from tests import examples, slow_except
 from tests.engine.mlx.tiny_models import CONFIGS, REFUSED, USUAL, VOCABULARY, make_model
 
 BATCH = 2
@@ -244,7 +244,7 @@ def test_different_caches_have_different_kinds() -> None:
     dtype=st.sampled_from([mx.float32, mx.bfloat16, mx.float16, mx.int32, mx.uint8]),
     transposed=st.booleans(),
 )
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 def test_arrays_survive_conversion_to_bytes(shape: tuple[int, ...], dtype: mx.Dtype, transposed: bool) -> None:
     array = (mx.arange(int(mx.prod(mx.array(shape)).item())).reshape(shape) * 3.7).astype(dtype)
     array = array.T if transposed else array

@@ -19,6 +19,7 @@ from meshinfer.testing.phantoms import SMALL_PHANTOMS, SOFTWARE_SECONDS, Phantom
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import DIMENSIONS, Coordinate, Link, distance_seconds
 from meshinfer.wire.codec import decode, encode
+from tests import examples
 
 floats = st.floats(allow_nan=True, allow_infinity=True)
 
@@ -83,7 +84,7 @@ places = st.builds(Coordinate, st.tuples(*(floats,) * DIMENSIONS), floats, float
 )
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.lists(st.tuples(st.sampled_from("abc"), places, floats), max_size=30))
 def test_implausible_coordinates_from_others_are_ignored(told):
     own = Coordinates(random.Random(0))
