@@ -34,6 +34,7 @@ from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard, build_version
+from meshinfer.models.deletion import TEXT_DIRECTORY
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver, running_pulls
@@ -62,7 +63,9 @@ from meshinfer.serving.machine.gpu_nodes import (
 from meshinfer.serving.machine.hardware import HardwarePorts, NodeHardware
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.model_files.cards import ModelCards
+from meshinfer.serving.model_files.deletions import ModelDeletions
 from meshinfer.serving.model_files.files import ModelFiles, keep_spare_copies
+from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.hub_models import HubModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
 from meshinfer.serving.model_files.spreading import Spreading
@@ -216,7 +219,7 @@ async def run_agent(
         router = Router(transport, shared_port, membership.key)
         mesh = Mesh(transport, own_card, mesh_settings, random.Random(), probes, router)  # noqa: S311 - spreads retries
         join_code = membership.code.reveal() if membership.code else None
-        serving, backend, files, spreading = _make_serving(
+        serving, backend, files, spreading, deletions, followed = _make_serving(
             settings,
             transport,
             shared_port,
@@ -269,6 +272,8 @@ async def run_agent(
                 nursery.start_soon(serving.run, name="serving")
                 nursery.start_soon(backend.pulls.run, name="pulls")
                 nursery.start_soon(spreading.run, name="shares")
+                nursery.start_soon(deletions.run, name="deleted models")
+                nursery.start_soon(followed.run, name="followed models")
                 nursery.start_soon(_refresh_card, own_card, store, parts, transfers, mesh.topology, name="refresh card")
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, parts, name="older models")
@@ -394,7 +399,7 @@ def _make_serving(
     warnings: RecentWarnings,
     blocks: BlockStore,
     mesh_id: str,
-) -> tuple[Serving, ServingBackend, ModelFiles, Spreading]:
+) -> tuple[Serving, ServingBackend, ModelFiles, Spreading, ModelDeletions, FollowedModels]:
     def part_info(model_id: ModelId) -> ModelInfo | None:
         part = parts.find(model_id)
         return part.info if part else None
@@ -414,7 +419,8 @@ def _make_serving(
     exchange = PieceExchange(
         store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way, called, mesh.with_route
     )
-    files = ModelFiles(store, TextCache(settings.home / "text"), cards, transport, mesh.call, exchange, transfers)
+    texts = TextCache(settings.home / TEXT_DIRECTORY)
+    files = ModelFiles(store, texts, cards, transport, mesh.call, exchange, transfers)
     certificate = make_certificate()
 
     async def open_channel(offer: ChannelOffer) -> OriginChannel:
@@ -463,10 +469,23 @@ def _make_serving(
     spreading = Spreading(this_node, partial(serving.planner.preview, pulls=True), files, exchange, store, get_model)
     pulls = Pulls(get_model, transfers, spreading.spread)
     remote = RemotePulls(transport, mesh.call, pulls)
+    announce = partial(_announce_models, own_card, store, parts)
+    deletions = ModelDeletions(serving, store, transfers, announce)
+    followed = FollowedModels(serving, store, deletions, transfers, announce)
     backend = ServingBackend(
-        serving, files.text_directory, members, join_code, pulls, remove_model, remote, warnings.all
+        serving,
+        files.text_directory,
+        members,
+        join_code,
+        pulls,
+        remove_model,
+        remote,
+        warnings.all,
+        files,
+        deletions,
+        followed,
     )
-    return serving, backend, files, spreading
+    return serving, backend, files, spreading, deletions, followed
 
 
 def _describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel | None) -> HubModel:
@@ -524,7 +543,10 @@ def _shown(held: tuple[HeldModel, ...]) -> tuple[HeldModel, ...]:
 async def _announce_models(own_card: OwnCard, store: ModelStore, parts: PartStore) -> None:
     """Announce a change of the stored models now, so that nodes that wait for it can use it."""
     versions = await trio.to_thread.run_sync(announced_versions, store, parts)
-    own_card.update(models=_shown(await trio.to_thread.run_sync(store.held)), versions=versions)
+    held = await trio.to_thread.run_sync(store.held)
+    here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
+    of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
+    own_card.update(models=_shown(held), parts=here, rank_parts=of_ranks, versions=versions)
 
 
 def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> tuple[HeldPart, ...]:
@@ -562,7 +584,7 @@ async def _refresh_card(
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
         # In one change, because a complete model may have become a part.
-        models = {"models": _shown(held)} if held != known else {}
+        models = {"models": _shown(held)} if held != known or held[:MODELS_ON_CARD] != own_card.card.models else {}
         known = held
         shown = tuple(reports.values())[:TRANSFERS_ON_CARD]
         own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, versions=versions, **models)

@@ -44,6 +44,7 @@ from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.messages import Place
+from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
@@ -204,6 +205,20 @@ class FakeBackend:
         if self.node_id not in self._stored.get(model_id, ()):
             raise UnknownModel(f"no model {model_id} on this node")
         del self._stored[model_id]
+
+    async def delete_copies(self, model_id: ModelId) -> DeletionReports:
+        """Other nodes report that they keep theirs."""
+        others = [self._topology.called(node) for node in self._stored.get(model_id, ()) if node != self.node_id]
+        await self.remove_model(model_id)
+        here = self._topology.called(self.node_id), CopiesReport(deletes=True)
+        return [here, *((name, CopiesReport(keeps_model=True)) for name in others)]
+
+    async def claim(self, model_id: ModelId) -> None:
+        del model_id
+
+    async def wait_until_current(self, model_id: ModelId) -> bool:
+        del model_id
+        return False
 
     async def ready(self) -> tuple[bool, str]:
         await trio.lowlevel.checkpoint()

@@ -22,6 +22,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import Place
+from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
 
 
@@ -179,6 +180,18 @@ class Backend(Protocol):
 
         Raises UnknownModel.
         """
+        ...
+
+    async def delete_copies(self, model_id: ModelId) -> DeletionReports:
+        """As `remove_model`, and other nodes delete their automatic copies. Raises UnknownModel if nothing is deleted."""
+        ...
+
+    async def claim(self, model_id: ModelId) -> None:
+        """Record that a user has asked for this node's copy, so that it does not count as automatic."""
+        ...
+
+    async def wait_until_current(self, model_id: ModelId) -> bool:
+        """Wait until a model that follows another program's store is updated or deleted. False if it follows none."""
         ...
 
     async def previews(

@@ -20,13 +20,14 @@ from meshinfer.api.admin.recent_requests import RecentRequests, client_key, clie
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
-from meshinfer.api.dialect import Adapter, RequestFacts
+from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import given_parameters
-from meshinfer.api.model_lookup import known_model, taken
+from meshinfer.api.model_lookup import known_model, taken, up_to_date
 from meshinfer.api.model_names import (
     MeantModel,
     plain_name,
@@ -111,7 +112,8 @@ class InferenceApi:
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
                 ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
             if meant:
-                ask = replace(ask, model_id=(await taken(self._backend, meant)).model_id)
+                ask = replace(ask, model_id=meant.model_id)
+                await self._provide(meant, ask)
             generation = Generation(
                 ask, request_id, self._backend, self._library, self._settings, self._metrics, images=self._images
             )
@@ -131,6 +133,13 @@ class InferenceApi:
             )
 
         return respond
+
+    async def _provide(self, meant: MeantModel, ask: GenerationInput) -> None:
+        """Only a request that runs a model takes it from another program. The model itself counts an image's tokens."""
+        if ask.only_counted and not any(sources_in(ask.messages)):
+            await up_to_date(self._backend, meant)
+        elif not (ask.unload and ask.max_new_tokens == 0):
+            await taken(self._backend, meant)
 
     async def _cancel(self, request: Request) -> Response:
         """Cancel all choices of a request, by the id of its response or its x-request-id header."""

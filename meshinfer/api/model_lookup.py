@@ -54,9 +54,18 @@ async def model_to_run(backend: Backend, name: str) -> MeantModel:
     return await taken(backend, await look_up(backend, name))
 
 
+async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
+    """Wait until a model that was taken from another program matches its source there. Stores no new model."""
+    is_followed = not meant.found and await backend.wait_until_current(meant.model_id)
+    if is_followed and meant.model_id not in nameable_models(backend):  # removed there, but a third program may hold it
+        found = await trio.to_thread.run_sync(find_model, meant.model_id)
+        return replace(meant, found=found if found and found.model_id == meant.model_id else None)
+    return meant
+
+
 async def taken(backend: Backend, meant: MeantModel) -> MeantModel:
-    """Store the model if only another program holds it."""
-    if found := meant.found:
+    """As `up_to_date`, and store the model if only another program holds it."""
+    if found := (await up_to_date(backend, meant)).found:
         keep_name = name_keeper(backend, found.name)
         await backend.fetch(found.model_id, lambda _done, _total: None)
         await keep_name(found.model_id)

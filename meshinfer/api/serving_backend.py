@@ -11,14 +11,18 @@ import trio
 
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, ModelEntry, RunnerEntry
-from meshinfer.base.errors import Refused
+from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.models.found_descriptions import FoundDescription
 from meshinfer.models.progress import Progress
 from meshinfer.models.versions import is_superseded
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.deletions import ModelDeletions
+from meshinfer.serving.model_files.files import ModelFiles
+from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
 from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.placement.losses import losses_after, losses_now
@@ -28,6 +32,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import Place
+from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import GenerateRequest
 
 
@@ -44,9 +49,13 @@ class ServingBackend:
         remove_model: Callable[[ModelId], Awaitable[None]] | None = None,
         remote_pulls: RemotePulls | None = None,
         warnings: Callable[[], tuple[Warned, ...]] = tuple,
+        files: ModelFiles | None = None,
+        deletions: ModelDeletions | None = None,
+        followed: FollowedModels | None = None,
     ) -> None:
         """Without `pulls`, models are only copied from other nodes; without `remove_model`, none is removed; without
-        `remote_pulls`, pulls of other nodes are not cancelled.
+        `remote_pulls`, pulls of other nodes are not cancelled; without `deletions`, other nodes keep their copies. Without
+        `files` and `followed`, the models of other programs are neither described nor followed.
         """
         self._serving = serving
         self._this_node = serving.this_node
@@ -54,6 +63,7 @@ class ServingBackend:
         self._text_directory = text_directory
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
+        self._files, self._deletions, self._followed = files, deletions, followed
         self.pulls = pulls or Pulls(self._copy)
         self.registry = serving.registry or ModelRegistry()
 
@@ -121,11 +131,12 @@ class ServingBackend:
 
     def members(self) -> tuple[MemberEntry, ...]:
         members, awaited = {each.node_id: each for each in self._members()}, self._waits.awaited()
-        for node, away in self._waits.absences().absent.items():
+        absences = self._waits.absences()
+        for node, away in absences.absent.items():
             # Membership knows only neighbours, and forgets them after ten minutes.
             if node in awaited or (node in members and members[node].state == "dead"):
                 entry = members.get(node) or MemberEntry(node, "", "dead", "no node reaches it", away.since)
-                waiting, stored = tuple(awaited.get(node, ())), tuple(sorted(away.model_ids))
+                waiting, stored = tuple(awaited.get(node, ())), tuple(sorted(absences.models_of(away)))
                 members[node] = replace(entry, name=away.card.name, awaited_by=waiting, model_ids=stored)
         return tuple(members.values())
 
@@ -136,16 +147,32 @@ class ServingBackend:
         return self._join_code
 
     async def model_card(self, model_id: ModelId) -> ModelCard:
-        return (await self._waits.briefly(model_id, self._this_node.model_cards.get)).card
+        try:
+            return (await self._waits.briefly(model_id, self._this_node.model_cards.get)).card
+        except UnknownModel as unknown:
+            return (await self._found(model_id, unknown)).card
 
     async def card_for_plan(self, model_id: ModelId) -> ModelCard:
         return (await self._this_node.card_for_plan(model_id))[0]
 
     async def usable_context(self, model_id: ModelId) -> int:
-        return await self._serving.planner_client.growth.usable_context(model_id)
+        growth = self._serving.planner_client.growth
+        try:
+            return await growth.usable_context(model_id)
+        except UnknownModel as unknown:
+            return await growth.usable_context(model_id, (await self._found(model_id, unknown)).card)
 
     async def text_directory(self, model_id: ModelId) -> Path:
-        return await self._waits.briefly(model_id, self._text_directory)
+        try:
+            return await self._waits.briefly(model_id, self._text_directory)
+        except UnknownModel as unknown:
+            return (await self._found(model_id, unknown)).directory
+
+    async def _found(self, model_id: ModelId, unknown: UnknownModel) -> FoundDescription:
+        """A model that only another program holds. Raises `unknown` if there is none."""
+        if self._files and (found := await self._files.describe_found(model_id)):
+            return found
+        raise unknown
 
     async def fetch(self, model_id: ModelId, progress: Callable[[int, int], None]) -> None:
         await self._this_node.model_path(model_id, progress)
@@ -163,6 +190,21 @@ class ServingBackend:
         if self._remove_model is None:
             raise Refused("this agent removes no models", do=f"`meshinfer models rm {model_id}`")
         await self._remove_model(model_id)
+
+    async def delete_copies(self, model_id: ModelId) -> DeletionReports:
+        if self._deletions:
+            return await self._deletions.delete(model_id)
+        await self.remove_model(model_id)
+        others = (card for card in self.topology().nodes if card.machine_id != self.node_id)
+        holders = (card for card in others if any(each.model_id == model_id for each in card.models))
+        return [(card.name, CopiesReport(keeps_model=True)) for card in holders]
+
+    async def claim(self, model_id: ModelId) -> None:
+        if self._files:
+            await self._files.claim(model_id)
+
+    async def wait_until_current(self, model_id: ModelId) -> bool:
+        return self._followed is not None and await self._followed.wait_until_current(model_id)
 
     async def previews(
         self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False

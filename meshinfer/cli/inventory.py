@@ -242,7 +242,7 @@ _Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name
 
 
 def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
-    """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
+    """Delete models from this node, and their automatic copies from others. An idle model is unloaded first."""
     url = api_of(home_or_default(home))
     for model in _to_delete(models, home, api_key, yes=yes):
         if url:
@@ -255,7 +255,7 @@ def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "",
 
 
 def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
-    """Delete models from this node, including incomplete downloads. A model that is loaded here is refused."""
+    """Delete models from this node, and their automatic copies from others. A model that is loaded here is refused."""
     for model in _to_delete(models, home, api_key, yes=yes):
         remove_model(model, home, api_key)
 
@@ -280,7 +280,7 @@ def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> 
     if forms_named(name) and (own := parse_model_name(name, stored)) in stored:  # others may have its other form
         return own
     model = model_among(name, known)
-    if yes or model == name or model not in stored or whole_name(id_or_name(name), known) == model:
+    if yes or model == name or model not in known or whole_name(id_or_name(name), known) == model:
         return model
     if not is_terminal(sys.stdin):
         raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")

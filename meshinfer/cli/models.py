@@ -14,7 +14,6 @@ from rich.text import Text
 
 from meshinfer.base.errors import (
     BadInput,
-    CorruptModel,
     FileInUse,
     MeshinferError,
     MissingExtra,
@@ -422,7 +421,7 @@ def _from_mesh(
 
 
 def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: str) -> None:
-    """Wait until this home's agent has noticed a change of its store: a new model with `digest`, or a deleted one if it is empty.
+    """Wait until this home's agent has noticed a new model with `digest` in its store.
 
     The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
     """
@@ -437,7 +436,7 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
                 for each in get(api, api_key, "/models")["models"]
                 if each["model_id"] == model_id and own in each["node_ids"]
             ]
-            if (digest in offered) if digest else not offered:
+            if digest in offered:
                 return
             time.sleep(0.1)
     except MeshinferError:
@@ -445,10 +444,10 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
 
 
 def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
-    """Delete a model from this node, including an incomplete download."""
+    """Delete a model from this node, including an incomplete download, and its automatic copies from other nodes."""
     from meshinfer.api.model_names import mesh_name
+    from meshinfer.mesh.address_book import FILE_NAME, AddressBook
     from meshinfer.models.catalogue import alias_of, forms_named, parse_model_name
-    from meshinfer.models.sources.hub_address import hf_command
     from meshinfer.models.sources.other_stores import find_model
 
     place = home_or_default(home)
@@ -459,6 +458,7 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
     if found and alias_of(found.model_id) and forms_named(model):  # the hub's cache may have the other form
         found = None if parse_model_name(model, stored) in stored else found
     model = mesh_name(found.model_id if found else model, stored)
+    update_selected(None, home)  # an agent of an earlier release would leave copies
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)
     if api and _instances_here(api, api_key, model):
@@ -466,56 +466,38 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
             f"{model} is in use: this node has layers of it in memory",
             do=f"`meshinfer unload {model} --api {api}` first",
         )
-    cached = _in_hub_cache(store, ModelId(model))
-    if api and model in stored:  # first, because the agent refuses to clear a model that it no longer knows
-        _clear_cache_of(ModelId(model), api, api_key)
+    if api:
+        remains = delete(api, api_key, f"/models/{quote(model)}").get("remains", ())
+    else:
+        remains = [{"node_name": "this node", "what": what} for what in _delete_without_agent(place, ModelId(model))]
+    err.print(f"Deleted {model}.")
+    for each in remains:
+        err.print(printable(f"Still on {each['node_name']}: {each['what']}."), markup=False, soft_wrap=True)
+    if not api and AddressBook(place / FILE_NAME).entries():
+        err.print("Other laptops delete their automatic copies when meshinfer runs here again.", soft_wrap=True)
+
+
+def _delete_without_agent(home: Path, model_id: ModelId) -> tuple[str, ...]:
+    """Returns what remains on this node. The agent passes the tombstone on at its next start."""
+    from meshinfer.models import deletion
+    from meshinfer.models.disk import disk_errors
+    from meshinfer.models.record_files import read_records, write_records
+    from meshinfer.wire.model_copies import CopiesReport
+    from meshinfer.wire.model_records import DELETION, ModelRecord
+
+    store, records = store_of(home), read_records(home)
+    base_id = deletion.unneeded_base(store, model_id, records)
+    at_ms = deletion.deletion_time_ms(store, model_id, (each.at_ms for each in records if each.key == model_id))
     try:
-        store.remove(ModelId(model))
+        remains = deletion.delete_here(store, home, model_id).remains
     except UnknownModel as error:
-        if found:
-            raise UnknownModel(
-                f"{found.name} is only in {found.program}, whose files meshinfer never deletes", do="delete it there"
-            ) from error
-        raise UnknownModel(error.what, do="`meshinfer models list` shows the models of this node") from error
-    _wait_for_agent(api, api_key, ModelId(model), "")
-    if api is None:
-        clear_in_home(place, model, on_mesh=True)
-    err.print(f"Deleted {model} from this node.")
-    if cached:
-        command = f"{hf_command()} cache rm model/{cached}"
-        err.print(
-            f"Its files are still in the hub's cache, for other programs. To free the disk: {command}", soft_wrap=True
-        )
-
-
-def _clear_cache_of(model_id: ModelId, api: str, api_key: str) -> None:
-    """Clear a model's prefix cache on all nodes, unless another one is known to have the whole model."""
-    try:
-        here = own_node_ids(api, api_key)
-        entries = (each for each in get(api, api_key, "/models")["models"] if each["model_id"] == model_id)
-        if not any(set(each["node_ids"]).difference(here, each.get("part_bytes", ())) for each in entries):
-            delete(api, api_key, f"/cache?model={quote(model_id)}")
-    except UnknownModel:
-        return  # an incomplete download, of which no live node has a cache
-    except MeshinferError:
-        note = f"Other nodes may still have its prefix cache. `meshinfer cache clear {model_id}` deletes that."
-        err.print(note, style="yellow", soft_wrap=True)
-
-
-def _in_hub_cache(store: ModelStore, model_id: ModelId) -> str:
-    """The repository whose files in the hub's cache are those of this model; "" if they are only here."""
-    from meshinfer.models.sources.quantisations import split_tag
-
-    try:
-        manifest = store.manifest(model_id)
-    except CorruptModel:
-        return ""
-    kind, _, place = manifest.source.partition(" ") if manifest else ("", "", "")
-    if manifest is None or kind != "hub":
-        return ""
-    paths = [store.path(model_id) / file.name for file in manifest.info.files]
-    shared = any(path.exists() and path.stat().st_nlink > 1 for path in paths)
-    return split_tag(place.partition("@")[0])[0] if shared else ""
+        report = CopiesReport(remains=deletion.remains_of(store, model_id))
+        raise deletion.nothing_to_delete(model_id, [("this node", report)]) from error
+    store.observe_pull_time(at_ms)
+    with disk_errors(home):
+        write_records(home, [ModelRecord(DELETION, model_id, model_id, at_ms)])
+    clear_in_home(home, model_id, on_mesh=True)
+    return (*remains, *(_delete_without_agent(home, base_id) if base_id else ()))
 
 
 def _mesh_models(

@@ -34,12 +34,25 @@ GGUF_FORMAT = 2
 MAX_TEXT_BYTES = 256 * 1024 * 1024
 """Limit for all text files of a model together. The largest tokenizers have 40 MB."""
 
+FOR_SEAT, FOR_ADAPTER = "seat", "adapter"
+
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
 @dataclass(frozen=True, slots=True)
+class FollowedSource:
+    """A model in another program's store, at one moment."""
+
+    program: str
+    root: str
+    """A directory that exists as long as the store does."""
+    path: str
+    state: str
+
+
+@dataclass(frozen=True, slots=True)
 class Provenance:
-    """The data by which a later pull detects that the source has changed."""
+    """Why a model is stored, and the data by which a later pull detects that the source has changed."""
 
     origin: str = ""
     """An absolute path, or a repository of the hub."""
@@ -47,6 +60,17 @@ class Provenance:
     """The result of `ChangingSource.fingerprint`."""
     base: str = ""
     """The base model of an adapter, if the user named it."""
+    base_id: str = ""
+    """The stored model whose weights an adapter shares."""
+    reason: str = ""
+    """FOR_SEAT or FOR_ADAPTER if it is stored only for that. Empty after a user's pull, and in earlier releases."""
+    follows: FollowedSource | None = None
+    """Set if it was taken from another program without a pull."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether a deletion through another node also deletes this copy."""
+        return self.reason == FOR_SEAT or self.follows is not None
 
 
 @dataclass(frozen=True, slots=True)

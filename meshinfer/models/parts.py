@@ -28,7 +28,7 @@ import logging
 import os
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -435,9 +435,11 @@ class PartStore:
         prefix = f"{directory_name(model_id)}@"  # not in the pattern, which ignores case on Windows
         return [root for root in paths_like(self.root, "*@*") if root.name.startswith(prefix)]
 
-    def remove(self, model_id: ModelId) -> bool:
-        """Delete all parts of a model, also those of other GPUs. Returns whether there was one."""
+    def remove(self, model_id: ModelId, only: Callable[[ModelInfo], bool] | None = None) -> bool:
+        """Delete a model's parts, also those of other GPUs: all, or `only` some versions. Returns whether there was one."""
         roots = self.directories_of(model_id)
+        if only:
+            roots = [root for root in roots if not (known := read_description(root / "index")) or only(known[0])]
         for root in roots:
             self._delete(root)
         return bool(roots)

@@ -17,6 +17,7 @@ therefore separate (`transfer.whole_files`).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -28,12 +29,22 @@ from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.filenames import PROJECTOR, is_gguf_weights
 from meshinfer.models.formats.own_code import code_files, is_trusted
-from meshinfer.models.manifest import Manifest, Provenance, files_digest, has_gguf, has_projector
+from meshinfer.models.manifest import (
+    FOR_ADAPTER,
+    FollowedSource,
+    Manifest,
+    Provenance,
+    files_digest,
+    has_gguf,
+    has_projector,
+)
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
 from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
+from meshinfer.models.sources.followed import followed_source, snapshot_of, source_now
 from meshinfer.models.sources.gguf import convert_again
+from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import is_readable, sizes_below
@@ -74,6 +85,7 @@ def pull(
             callers never take this from a request.
         base: for an adapter, its base model, instead of the one that its config names.
         check_for_update: if False, the hub is not asked for a newer version than one that is stored or in its cache.
+            A model that is taken from another program by its name then follows that program (`follow`).
         notify: called with each sentence that the user should read.
         mesh_extras: the extras of the mesh's nodes. A GGUF model that needs one of them is stored without it.
         mesh_memory_bytes: if the model is to run at once, all memory of the mesh. A larger GGUF model is refused.
@@ -95,7 +107,28 @@ def pull(
     if not check_for_update and not is_path(origin) and (held := store.info(model_id)):
         return held
     job = _Pull(store, watch, describe, trust_code, check_for_update, notify, mesh_extras, mesh_memory_bytes)
-    return job.run(model_id, origin, wheel, base)
+    found = None if check_for_update or as_id or is_path(what) else find_model(what)
+    if found and not found.problem and origin in {found.model_id, str(found.path)}:
+        with suppress(OSError):  # the pull reports it
+            job = replace(job, follows=followed_source(found))
+    info = job.run(model_id, origin, wheel, base)
+    if check_for_update:
+        store.claim(model_id)
+    return info
+
+
+def follow(
+    model_id: ModelId,
+    store: ModelStore,
+    watch: ProgressObserver,
+    mesh_extras: Collection[str] = (),
+    describe: Describe = describe,
+) -> None:
+    """Replace a model that follows another program with the present version there. Downloads nothing. Raises as `pull`."""
+    held = store.manifest(model_id)
+    if held and held.provenance.follows and (source := source_now(held.provenance.follows)):
+        job = _Pull(store, watch, describe, False, False, lambda _: None, mesh_extras, 0, source, only_updates=True)
+        job.run(model_id, source.path if is_absolute(held.origin) else held.origin)
 
 
 def source_for(
@@ -117,6 +150,8 @@ class _Pull:
     notify: Callable[[str], None]
     mesh_extras: Collection[str]
     mesh_memory_bytes: int
+    follows: FollowedSource | None = None
+    only_updates: bool = False
     bases: dict[str, BaseModel] = field(default_factory=dict[str, BaseModel])
 
     def run(
@@ -129,6 +164,8 @@ class _Pull:
 
         with store.making(model_id, self.watch) as made:
             held = store.manifest(model_id)
+            if self.only_updates and not (held and held.provenance.follows):
+                raise Stopped(f"{model_id} was deleted or pulled during its update")
             if held:
                 _require_same(origin, held)
             base = _absolute(base) or (held.provenance.base if held else "")
@@ -137,8 +174,14 @@ class _Pull:
             if held and (not origin or (is_absolute(origin) and _is_gone(Path(origin)))):
                 why = f"its source {origin} is not there" if origin else "it was copied from another node"
                 return self._keep(held, why, is_intact=is_intact)
+            is_pinned = self.only_updates and not is_absolute(origin)
             source = choice.source_at(
-                model_id, origin, wheel, no_base if is_base else find_base, prefers_cache=not self.check_for_update
+                model_id,
+                origin,
+                wheel,
+                no_base if is_base else find_base,
+                prefers_cache=not self.check_for_update,
+                snapshot=snapshot_of(Path(self.follows.path)) if self.follows and is_pinned else None,
             )
             try:
                 state = source.fingerprint(self.watch, held) if isinstance(source, ChangingSource) else ""
@@ -150,7 +193,7 @@ class _Pull:
                 if isinstance(error, PermissionError):
                     raise BadInput(f"{error.filename} cannot be read", do="check its permissions") from error
                 raise
-            provenance = Provenance("" if origin == SMOLLM2_ID else origin, state, base)
+            provenance = self._provenance(held, origin, state, base, is_base=is_base)
             if held and is_intact and state == held.provenance.state:
                 if self.trust_code:
                     store.trust_code(model_id)
@@ -182,9 +225,23 @@ class _Pull:
             self.notify("It is now stored in GGUF format, which nodes of earlier releases cannot run.")
         return info
 
+    def _provenance(self, held: Manifest | None, origin: str, state: str, base: str, *, is_base: bool) -> Provenance:
+        """A model that a user has pulled never becomes an automatic copy."""
+        new = Provenance("" if origin == SMOLLM2_ID else origin, state, base)
+        is_pulled = held is not None and not (held.provenance.reason or held.provenance.follows)
+        if is_base:
+            follows = held.provenance.follows if held else None
+            return replace(new, reason="" if is_pulled or follows else FOR_ADAPTER, follows=follows)
+        return replace(new, base_id=self._base_id(), follows=None if is_pulled else self.follows)
+
+    def _base_id(self) -> str:
+        return next((each.name for each in self.bases.values() if each.stored), "")
+
     def _keep(self, held: Manifest, why: str, *, is_intact: bool) -> ModelInfo:
         """Keep a stored model that cannot be compared with its source."""
         model_id = held.info.card.model_id
+        if self.only_updates:
+            raise UnknownModel(why)
         if not is_intact:
             raise CorruptModel(
                 f"{model_id} is damaged and cannot be repaired: {why}",
@@ -205,16 +262,19 @@ class _Pull:
                 promised = convert_again(staging, promised, watch)
             elif damaged and is_absolute(staging.provenance.origin):
                 _require_repaired(damaged, staging, watch)
-            info = self.store.publish(staging, promised, self.describe, watch)
+            provenance = replace(staging.provenance, base_id=self._base_id())  # `fill` may have found it only now
+            if staging.hub:  # the cache had only a part of it, so this was a download
+                provenance = replace(provenance, follows=None)
+            info = self.store.publish(replace(staging, provenance=provenance), promised, self.describe, watch)
         except (BadInput, CorruptModel):
-            if is_absolute(staging.provenance.origin) or self.bases:
+            if is_absolute(staging.provenance.origin) or self.bases or self.only_updates:
                 staging.discard()  # cheap to copy again, and otherwise it would use disk space unnoticed
             raise
         finally:
             if not any((*sizes_below(staging.files), *sizes_below(staging.scratch))):
                 staging.discard()  # nothing has arrived, so there is nothing to continue or to list
         if isinstance(source, SharingSource):
-            source.share(self.store.path(source.model_id))
+            self.store.update_hub_copies(source.share(self.store.path(source.model_id)))
             remember_rate(self.store.root, source.transfer)
         for note in staging.notes:
             self.notify(note)

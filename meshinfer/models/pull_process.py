@@ -39,6 +39,7 @@ LINE_SECONDS = 0.5
 STOP_SECONDS = 5.0
 """Time for the process to stop before it is killed. A killed pull can be resumed too, but its own children keep running."""
 _NO_UPDATE = "--no-update"
+_FOLLOW = "--follow"
 _EXTRA = "--mesh-extra="
 _MAX_ERROR_CHARACTERS = 1024
 
@@ -58,6 +59,13 @@ async def pull_in_process(
     """
     options = [*([] if check_for_update else [_NO_UPDATE]), *(f"{_EXTRA}{extra}" for extra in mesh_extras)]
     return await _run([str(root), what, *options], progress)
+
+
+async def follow_in_process(
+    model_id: ModelId, root: Path, progress: Callable[[Progress], None], mesh_extras: Collection[str]
+) -> None:
+    """`pull.follow` in a process of its own. Raises as it does."""
+    await _run([str(root), model_id, _FOLLOW, *(f"{_EXTRA}{extra}" for extra in mesh_extras)], progress)
 
 
 async def stage_in_process(
@@ -116,6 +124,7 @@ def main(root: Path, what: str, *stage: str) -> None:
     """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
 
     Or `--no-update`, for a pull without `check_for_update`, and `--mesh-extra=NAME` for each of its `mesh_extras`.
+    `--follow` runs `pull.follow` instead.
     """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
@@ -142,8 +151,12 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
 
         fetch(ModelId(what), ModelStore(root), [*stage][1:], watch)
         return ModelId(what)
-    from meshinfer.models.pull import pull  # noqa: PLC0415
+    from meshinfer.models.pull import follow, pull  # noqa: PLC0415
 
+    extras = [option.removeprefix(_EXTRA) for option in stage if option.startswith(_EXTRA)]
+    if _FOLLOW in stage:
+        follow(ModelId(what), ModelStore(root), watch, extras)
+        return ModelId(what)
     found = pull(
         what,
         ModelStore(root),
@@ -152,7 +165,7 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
         local=False,
         check_for_update=_NO_UPDATE not in stage,
         notify=lambda note: _print_message({"note": note}),
-        mesh_extras=[option.removeprefix(_EXTRA) for option in stage if option.startswith(_EXTRA)],
+        mesh_extras=extras,
     )
     return found.card.model_id
 

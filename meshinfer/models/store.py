@@ -3,6 +3,7 @@
     HOME/models/owner--name/              a model: an mlx-lm directory or GGUF files, and its manifest, `meshinfer.json`
     HOME/models/.partial/owner--name/     an unfinished model: `files/`, `scratch/`, and a note of its `source`
     HOME/models/.locks/owner--name.lock   locked by the process that creates or removes the model
+    HOME/models/.hub-copies               the files that pulls have added to the hub's cache (`hub_copies`)
 
 A model is created in `.partial`, verified, written to disk durably and then renamed to its place. So it is complete or
 absent, and the next pull continues one that was killed. A new version replaces the old one only then. If the source has changed (another revision is another source),
@@ -40,6 +41,7 @@ from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights, stored_name
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
+from meshinfer.models.hub_copies import LEDGER, HubCopy, update_ledger
 from meshinfer.models.manifest import (
     FORMAT,
     GGUF_FORMAT,
@@ -84,6 +86,7 @@ _LONG_AGO = 946_684_800
 _NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 _HUB = "hub"
 _STATE = "state"
+_AUTOMATIC = "automatic"
 _LATEST_PULL = ".latest-pull"
 _REPLACED = "replaced"
 """In the directory of an unfinished model: the old version, for the moment in which the new one takes its place."""
@@ -110,6 +113,13 @@ class PartialModel:
     """The extras of the mesh's nodes. A GGUF model that needs one of them is stored also if this node lacks it."""
     mesh_memory_bytes: int = 0
     """If the model is pulled in order to run now: all memory of the mesh. A larger GGUF model is refused."""
+    only_describes: bool = False
+    """Whether the model is not going to be stored, so that the headers of its weights are enough."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the latest attempt was for an automatic copy."""
+        return (self.root / _AUTOMATIC).exists()
 
     @property
     def files(self) -> Path:
@@ -142,6 +152,10 @@ class PartialModel:
             (self.root / _NOTE).write_bytes(f"{self.model_id}\n{source}".encode())
             if self.provenance.state:
                 state.write_text(self.provenance.state, encoding="utf-8")
+        if self.provenance.is_automatic:
+            (self.root / _AUTOMATIC).touch()
+        else:
+            remove(self.root / _AUTOMATIC)
         remove(self.root / _HUB)
         if hub:
             (self.root / _HUB).write_text(hub, encoding="utf-8")
@@ -450,10 +464,33 @@ class ModelStore:
         )
         return info
 
+    def claim(self, model_id: ModelId) -> None:
+        """Record that a user has pulled a model that is stored already. It is then no longer an automatic copy."""
+        held = self.manifest(model_id)
+        if held and (held.provenance.reason or held.provenance.follows):
+            with self.making(model_id, ProgressObserver()):
+                held = self._require(model_id)
+                claimed = replace(held, provenance=replace(held.provenance, reason="", follows=None))
+                path = self._place(model_id) / MANIFEST
+                verified = path.stat()
+                write_atomically(path, encode_manifest(claimed))
+                with suppress(OSError):  # `intact_files` takes this time for that of the last verification
+                    os.utime(path, ns=(verified.st_atime_ns, verified.st_mtime_ns))
+
+    def update_hub_copies(self, added: HubCopy | None = None) -> None:
+        """Record what a pull has added to the hub's cache, and delete our files there that no stored model has."""
+        if added or (self.root / LEDGER).exists():
+            with suppress(OSError), self._lock(ModelId(LEDGER), ProgressObserver(), PULL_WAIT_SECONDS):
+                update_ledger(self.root, self.manifests(), added)
+
+    def clock_ms(self) -> int:
+        """Unix time, or more if another node's clock is ahead."""
+        return max(_wall_clock_ms(), self._latest_observed_ms() + 1)
+
     def pull_time_ms(self, model_id: ModelId) -> int:
         """The time of a pull, as a hybrid logical clock: later than every version that this node has seen."""
         held = self.info(model_id)
-        return max(_wall_clock_ms(), self._latest_observed_ms() + 1, held.pulled_at_ms + 1 if held else 0)
+        return max(self.clock_ms(), held.pulled_at_ms + 1 if held else 0)
 
     def observe_pull_time(self, pulled_at_ms: int) -> None:
         """Record the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
@@ -524,7 +561,7 @@ class ModelStore:
             return renewed.info
 
     def remove(self, model_id: ModelId) -> None:
-        """Delete a model, its parts, the files of its unfinished pull, and its prefix cache in the home.
+        """Delete a model, its parts, its unfinished pull, its prefix cache in the home, and our copy in the hub's cache.
 
         The caller ensures that no instance uses it.
 
@@ -551,6 +588,16 @@ class ModelStore:
             self._require(model_id)
             self._remove_place(model_id)
 
+    def remove_automatic(self, model_id: ModelId, is_deleted: Callable[[ModelInfo], bool]) -> None:
+        """Delete the copies that no user has pulled, of the versions that `is_deleted` accepts. Raises as `remove`."""
+        with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), 0.0):
+            with suppress(CorruptModel):
+                if (held := self.manifest(model_id)) and held.provenance.is_automatic and is_deleted(held.info):
+                    self._remove_place(model_id)
+            if (unfinished := self.partial(model_id)).is_automatic:
+                unfinished.discard()
+            PartStore(self.root).remove(model_id, is_deleted)
+
     def _remove_cache(self, model_id: ModelId) -> bool:
         """Returns whether there was one."""
         with closing(BlockStore(self._home and cache_directory(self._home))) as cache:
@@ -565,6 +612,7 @@ class ModelStore:
             partial.parent.mkdir(exist_ok=True)
             move(place, partial)
             remove_tree(partial)
+        self.update_hub_copies()
 
     # --- internal ---------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ over the time of its pull, so a copy of an old version never counts as new. Time
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.manifest import files_digest
@@ -26,12 +27,15 @@ def version_of(info: ModelInfo) -> ModelVersion:
 
 def announced_versions(store: ModelStore, parts: PartStore) -> tuple[ModelVersion, ...]:
     """The versions for this node's card. Blocks."""
+    manifests = store.manifests()
+    followed = {each.info.card.model_id for each in manifests if each.provenance.follows}
     stored = [
         *(part.info for part in parts.all() if part.layers() or part.of_ranks()),
-        *(manifest.info for manifest in store.manifests()),
+        *(manifest.info for manifest in manifests),
     ]
     newest = {info.card.model_id: info for info in sorted(stored, key=lambda info: info.pulled_at_ms)}
-    return tuple(version_of(info) for _, info in sorted(newest.items()) if info.pulled_at_ms)[:_VERSIONS_ON_CARD]
+    versions = (version_of(info) for _, info in sorted(newest.items()) if info.pulled_at_ms)
+    return tuple(replace(each, is_followed=each.model_id in followed) for each in versions)[:_VERSIONS_ON_CARD]
 
 
 def observe_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:

@@ -8,7 +8,7 @@ rental problem). Time that a repair spends beside intact seats does not count, b
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 
@@ -108,6 +108,8 @@ class Absences:
         """The longest recent absence of live nodes."""
         self._served: dict[InstanceId, Instance] = {}
         """Each instance as it was last ready. Before that, as it was last seen with all its nodes."""
+        self.deletions: Mapping[ModelId, int] = {}
+        """The time of each model's latest deletion."""
 
     def update(
         self,
@@ -148,6 +150,13 @@ class Absences:
             was_ready = key in self._served and self._served[key].state == "ready"
             if instance.state == "ready" or not (was_ready or self.of(instance)):
                 self._served[key] = instance
+
+    def models_of(self, absence: Absence) -> set[ModelId]:
+        """The models of an absent node, without those that it is going to delete when it returns."""
+        card = absence.card
+        pulled_at = {each.model_id: each.pulled_at_ms for each in card.versions}
+        whole = {each.model_id for each in card.models} - {each.model_id for each in card.versions if each.is_followed}
+        return whole | {each for each in absence.model_ids if pulled_at.get(each, 0) > self.deletions.get(each, -1)}
 
     def of(self, instance: Instance) -> list[Absence]:
         """The instance's nodes that are away."""

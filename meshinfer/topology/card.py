@@ -144,6 +144,8 @@ class ModelVersion:
     files: ShortText
     """A digest of all its files. Unlike the model's digest, it covers the tokenizer and the templates."""
     pulled_at_ms: Annotated[int, between(0, 2**53)]
+    is_followed: bool = False
+    """Whether the node's copy follows another program's store."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,23 +6,19 @@ import json
 from contextlib import closing
 from pathlib import Path
 
-import pytest
 import trio
 from typer.testing import CliRunner
 
-from meshinfer.base.errors import DeadlineExceeded, UnknownModel
+from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore, CacheLimits, cache_directory
-from meshinfer.cli import models
 from meshinfer.cli.app import app
 from meshinfer.cli.cache import replica_lines
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.status import pauses
-from meshinfer.models.pull import pull
 from meshinfer_testing.backend import NODE_IDS
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.api.api_server import running
 
 
@@ -70,24 +66,6 @@ async def test_a_clear_names_the_nodes_that_it_did_not_reach(tmp_path: Path) -> 
         output = await trio.to_thread.run_sync(cache, "clear", "tiny", "--api", server.url)
     assert "Cleared the prefix cache of fake/tiny on 2 nodes, and freed 1.0 MiB." in output
     assert "laptop-2 was not reached" in output
-
-
-def test_rm_clears_the_mesh_while_the_agent_knows_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, cleared = models.store_of(tmp_path / "home"), []
-    pull(str(write_tiny_model(tmp_path / "source")), store, lambda _: None, "tiny", describe=describe_tiny)
-
-    def delete(_url: str, _api_key: str, path: str) -> None:
-        if not store.held():
-            raise UnknownModel("no node has tiny or a cache of it")
-        cleared.append(path)
-
-    answers = {"/node_id": "a", "/models": {"models": []}, "/instance": {"instances": []}}
-    monkeypatch.setattr(models, "api_of", lambda _: "agent")
-    monkeypatch.setattr(models, "own_node_ids", lambda *_: {"a"})
-    monkeypatch.setattr(models, "get", lambda _url, _api_key, path: answers[path])
-    monkeypatch.setattr(models, "delete", delete)
-    models.remove_model("tiny", tmp_path / "home")
-    assert (cleared, store.held()) == (["/cache?model=tiny"], ())
 
 
 def test_replicas_and_pauses_are_told_in_names() -> None:

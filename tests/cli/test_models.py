@@ -149,34 +149,6 @@ def test_removing_a_model_says_what_stays_in_the_hubs_cache(tmp_path: Path):
 INSTANCE = {"instance_id": "abc", "model_id": "tiny", "state": "ready", "seats": [{"node_id": "idA"}]}
 
 
-def test_commands_wait_until_the_agent_has_noticed(
-    tmp_path: Path, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch
-):
-    """Otherwise a chat right after a pull finds no node with the model."""
-    waits: list[float] = []
-
-    def notice(seconds: float) -> None:
-        waits.append(seconds)
-        agent.says("/models", {"models": []})
-
-    monkeypatch.setattr(models.time, "sleep", notice)
-    store = ModelStore(tmp_path / "models")
-    with store.making(ModelId("owner/tiny"), ProgressObserver()) as staging:
-        write_tiny_model(staging.files)
-        store.publish(staging, {}, describe_tiny, ProgressObserver())
-    agent.says("/node_id", "idA")
-    agent.says("/topology", {"nodes": {}})
-    agent.says("/instance", {"instances": []})
-    agent.says("/models", {"models": [{"model_id": "owner/tiny", "node_ids": ["idA"], "digest": "d"}]})
-
-    with one_agent(tmp_path):
-        note_api(tmp_path, agent.url)
-        result = remove(tmp_path, "owner/tiny")
-
-    assert result.exit_code == 0
-    assert len(waits) == 1
-
-
 @pytest.mark.parametrize("here", ["idA", "idMain"])
 def test_model_in_use_on_this_machine_is_not_removed(tmp_path: Path, agent: ScriptedAgent, here: str):
     agent.says("/node_id", here)
@@ -192,16 +164,19 @@ def test_model_in_use_on_this_machine_is_not_removed(tmp_path: Path, agent: Scri
     assert "meshinfer unload tiny" in result.stderr
 
 
-def test_model_in_use_only_on_other_nodes_can_be_removed(tmp_path: Path, agent: ScriptedAgent):
+def test_the_agent_deletes_a_model_of_other_nodes_and_says_what_remains(tmp_path: Path, agent: ScriptedAgent):
     agent.says("/node_id", "idB")
     agent.says("/topology", {"nodes": {"idA": {}}})
     agent.says("/instance", {"instances": [INSTANCE]})
+    agent.says("/models", {"models": [{"model_id": "tiny"}]})
+    agent.says("/models/tiny", {"model_id": "tiny", "remains": [{"node_name": "ben", "what": "a copy"}]})
 
     with one_agent(tmp_path):
         note_api(tmp_path, agent.url)
+        assert "only a part of the name" in remove(tmp_path, "tin").stderr
         result = remove(tmp_path, "tiny")
 
-    assert "no model tiny" in result.stderr
+    assert result.stderr == "Deleted tiny.\nStill on ben: a copy.\n"
 
 
 def test_files_of_a_killed_agent_do_not_count_as_an_agent(tmp_path: Path, agent: ScriptedAgent):

@@ -40,8 +40,10 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
     for name in LAYERS:
         (directory / name / "models").mkdir(parents=True)
     options = ("--set", "spare_runner=false", "--set", "standby=false")  # each would load MLX again in every test
-    with local_mesh(directory, directory / "alpha" / "models", tuple(LAYERS), *options) as started:
-        yield started
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HF_HUB_CACHE", str(directory / "hub"))
+        with local_mesh(directory, directory / "alpha" / "models", tuple(LAYERS), *options) as started:
+            yield started
 
 
 @pytest.fixture
@@ -205,6 +207,19 @@ def test_a_lora_adapter_equals_the_merged_weights(mesh: LocalMesh, tmp_path: Pat
     save_file(weights | {f"{layer}.weight": weights[f"{layer}.weight"] + b @ a}, merged / "model.safetensors")
     ours, theirs = (logprobs(mesh, add(mesh, source), question(20)) for source in (tuned, merged))
     assert ours == pytest.approx(theirs, abs=0.01)
+
+
+def test_another_programs_model_is_followed_and_deleted_through_any_node(mesh: LocalMesh) -> None:
+    source = language_model(mesh.directory / "hub" / "models--their--followed" / "snapshots" / ("a" * 40))
+    asked = {"model": "their/followed", "messages": [question(5)]}
+    loaded = HTTP.post(mesh.url("alpha") + "/v1/messages", json={**asked, "max_tokens": 1}, timeout=PLACE_SECONDS)
+    assert loaded.json()["usage"]["input_tokens"] > 5
+    (source / "chat_template.jinja").write_text("123")
+    assert post(mesh, "/v1/messages/count_tokens", **asked)["input_tokens"] == 3
+    deleted = HTTP.delete(mesh.url("beta") + "/models/their/followed", timeout=PLACE_SECONDS).json()
+    assert "cache rm model/their/followed" in deleted["remains"][0]["what"]
+    assert not [path for name in LAYERS for path in (mesh.directory / name).rglob("their--followed*/*")]
+    assert (source / "model.safetensors").exists()
 
 
 def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: LocalMesh, tmp_path: Path) -> None:

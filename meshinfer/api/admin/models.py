@@ -12,7 +12,7 @@
 | GET /models/found     | the models that other programs hold on this node, and the mesh does not have        |
 | GET /pulls            | the running pulls, and those in the background that failed                          |
 | DELETE /pulls/{model} | cancels one, with `?node=bob` on that node; pulling again continues where it stopped |
-| DELETE /models/{model}| deletes a model's files from this node                                              |
+| DELETE /models/{model}| deletes a model from this node, and its automatic copies from all others            |
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer
+from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer, RemainingCopy
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
@@ -159,11 +159,11 @@ class PullingApi(Endpoints):
 
     @route("DELETE", "/models/{model:path}", answer=DeletedModel)
     async def _delete(self, request: Request) -> Response:
-        """Delete a model's files from this node."""
+        """Delete a model from this node, and its automatic copies from all others. The response lists what remains."""
         held = [entry.model_id for entry in self._backend.models()]
         model_id = parse_model_name(request.path_params["model"], held)
-        await delete_model(self._backend, model_id)
-        return JSONResponse({"model_id": model_id, "deleted": True})
+        remains = await delete_model(self._backend, model_id)
+        return JSONResponse({"model_id": model_id, "deleted": True, **({"remains": remains} if remains else {})})
 
 
 def model_name(given: Any) -> str:
@@ -271,25 +271,27 @@ def follow_pull(
     )
 
 
-async def delete_model(backend: Backend, model_id: ModelId) -> None:
-    """Delete a model's files from this node. If it is loaded here and idle, its memory is freed first, on all nodes.
+async def delete_model(backend: Backend, model_id: ModelId) -> list[RemainingCopy]:
+    """Delete a model from this node, and its automatic copies from all others. Returns what remains.
 
-    If no other node has the whole model, its prefix cache is cleared on all nodes.
+    It is unloaded first, unless it runs elsewhere and another node has all of it. If no node keeps the whole model, its
+    prefix cache is cleared on all nodes.
 
     Raises:
-        UnknownModel: it is not here.
+        UnknownModel: no node has a copy that may be deleted.
         Refused: the model is serving requests.
     """
     await backend.pulls.cancel(model_id)
     placements = (one.placement for one in backend.instances() if one.placement.model_id == model_id)
     here = {backend.node_id, *(node.node_id for node in backend.topology().nodes if node.machine_id == backend.node_id)}
-    if any(here.intersection(placement.node_ids) for placement in placements):
-        await unload_idle(backend, model_id)
     entries = (entry for entry in backend.models() if entry.model_id == model_id)
     others = {node for entry in entries for node in entry.node_ids if node not in entry.part_bytes} - here
-    await backend.remove_model(model_id)
-    if not others:  # nodes that only hold replicas of its cache would keep them
-        await backend.cache.clear(model_id, None)
+    if not others or any(here.intersection(placement.node_ids) for placement in placements):
+        await unload_idle(backend, model_id)
+    reports = await backend.delete_copies(model_id)
+    if not (others and any(report.keeps_model for _, report in reports)):
+        await backend.cache.clear(model_id, None)  # nodes that only hold replicas of its cache would keep them
+    return [{"node_name": name, "what": what} for name, report in reports for what in report.remains]
 
 
 def pull_json(pull: Pull) -> dict[str, Any]:
@@ -328,4 +330,8 @@ class FetchingApi(Endpoints):
         def progress(done_bytes: int, total_bytes: int) -> None:
             line.update(done_bytes=done_bytes, total_bytes=total_bytes)
 
-        return ProgressLines(lambda: self._backend.fetch(model_id, progress), lambda: line, {"complete": True})
+        async def job() -> None:
+            await self._backend.fetch(model_id, progress)
+            await self._backend.claim(model_id)
+
+        return ProgressLines(job, lambda: line, {"complete": True})

@@ -217,9 +217,15 @@ class CancelledPull(TypedDict):
     cancelled: Literal[True]
 
 
+class RemainingCopy(TypedDict):
+    node_name: str
+    what: str
+
+
 class DeletedModel(TypedDict):
     model_id: str
     deleted: Literal[True]
+    remains: NotRequired[list[RemainingCopy]]
 
 
 class InvitationAnswer(TypedDict):

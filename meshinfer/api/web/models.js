@@ -16,34 +16,45 @@ const TAGS = { vision: "takes images", embedding: "embeddings", rerank: "reranke
 
 export function Models() {
   const { models } = useLive();
+  const [deleted, setDeleted] = useState(null);
   const held = Object.values(models).sort((one, other) => one.model_id.localeCompare(other.model_id));
   return html`<div class="page">
     <h1>Models</h1>
+    ${deleted?.remains && html`<${Remains} ...${deleted} dismiss=${() => setDeleted(null)} />`}
     ${
       held.length > 0 &&
       html`<${Loaded} />
       <section>
         <h2>On this mesh</h2>
-        <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} />`)}</ul>
+        <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} onDeleted=${setDeleted} />`)}</ul>
       </section>`
     }
     <${Catalogue} />
   </div>`;
 }
 
-function Held({ model }) {
+function Remains({ model_id, remains, dismiss }) {
+  const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+  return html`<section class="card" role="status">
+    <p>Deleted ${shortModel(model_id)}.</p>
+    ${remains.map((each) => html`<p class="hint">Still on ${each.node_name}: ${withCode(each.what)}.</p>`)}
+    <button type="button" class="quiet" onClick=${dismiss}>Dismiss</button>
+  </section>`;
+}
+
+function Held({ model, onDeleted }) {
   const { nodeId } = useLive();
   const [open, setOpen] = useState(false);
-  const { run, failure } = useAction();
+  const { run, busy, failure } = useAction();
   const isLoaded = model.instance_state !== "";
   const holders = [...new Set([...model.node_ids, ...Object.keys(model.part_bytes)])];
   const isHere = holders.includes(nodeId);
   const part = (id) => id in model.part_bytes && `: ${bytes(model.part_bytes[id])} of them`;
   const remove = () => {
-    const last = model.node_ids.some((id) => id !== nodeId && !part(id)) ? "" : " No other node has the whole model.";
-    if (!confirm(`Delete the files of ${shortModel(model.model_id)} from this node?${last}`)) return;
+    const last = model.node_ids.some((id) => id !== nodeId && !part(id)) ? " Copies that were pulled there stay." : " No other node has the whole model.";
+    if (!confirm(`Delete ${shortModel(model.model_id)} from this node, and its automatic copies from other nodes?${last}`)) return;
     const path = model.model_id.split("/").map(encodeURIComponent).join("/");
-    run(() => call("DELETE", `models/${path}`));
+    run(async () => onDeleted(await call("DELETE", `models/${path}`)));
   };
   return html`<li class="card model">
     <div class="row">
@@ -62,7 +73,7 @@ function Held({ model }) {
       ${can(model.model_id, "completion") && html`<a class="button" href=${chatWith(model.model_id)}><${Icon} name="chat" />Chat</a>`}
       <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>${isLoaded ? "Change …" : "Load …"}</button>
       ${(!isHere || part(nodeId)) && html`<${Pull} model=${model.model_id} label="Copy to this node" />`}
-      ${isHere && html`<button type="button" class="quiet" aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>`}
+      <button type="button" class="quiet" disabled=${busy} aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>
     </div>
     <${Problem} ...${failure} model=${model.model_id} />
     ${open && html`<${Fit} model=${model} onDone=${() => setOpen(false)} />`}

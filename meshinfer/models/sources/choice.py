@@ -18,6 +18,7 @@ from meshinfer.models.formats.adapters import ADAPTER_CONFIG, is_adapter_alone
 from meshinfer.models.formats.filenames import CONFIG, MANIFEST, SHARD, is_weights
 from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole, stored_gguf
 from meshinfer.models.formats.safetensors import is_safetensors
+from meshinfer.models.hub_copies import HubCopy
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.ollama_names import ollama_id
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
@@ -68,8 +69,8 @@ class SharingSource(Source, Protocol):
     transfer: MeasuredDownload
     """The download of the weights."""
 
-    def share(self, directory: Path) -> None:
-        """Offer the stored and verified model in `directory` to them, without a copy."""
+    def share(self, directory: Path) -> HubCopy | None:
+        """Offer the stored and verified model in `directory` to them, without a copy. Returns the new files."""
         ...
 
 
@@ -131,6 +132,7 @@ def source_at(
     find_base: FindBase = no_base,
     *,
     prefers_cache: bool = False,
+    snapshot: Path | None = None,
 ) -> Source:
     """The source for a result of `locate`.
 
@@ -156,7 +158,7 @@ def source_at(
         )
     from meshinfer.models.sources.hub import HubSource  # noqa: PLC0415 - its library takes 0.6 s to import
 
-    return HubSource(model_id, origin, find_base, prefers_cache)
+    return HubSource(model_id, origin, find_base, prefers_cache, snapshot)
 
 
 def is_same_place(one: str, other: str) -> bool:

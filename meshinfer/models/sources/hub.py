@@ -22,6 +22,7 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import engine_jobs
+from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.adapters import (
     ADAPTER_CONFIG,
     ADAPTER_FILES,
@@ -47,10 +48,11 @@ from meshinfer.models.formats.filenames import (
 )
 from meshinfer.models.formats.own_code import is_code, needs_code
 from meshinfer.models.formats.projector import is_projector
-from meshinfer.models.formats.runnable import check_config, check_model, check_names
+from meshinfer.models.formats.runnable import check_config, check_model, check_names, named_files
 from meshinfer.models.formats.safetensors import read_weight_map
 from meshinfer.models.formats.vision import PROCESSOR_CONFIGS, VISION_FAMILIES
 from meshinfer.models.formats.weight_files import weight_files_by_name
+from meshinfer.models.hub_copies import HubCopy, main_revision
 from meshinfer.models.manifest import Manifest, has_gguf, has_projector
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
@@ -58,7 +60,7 @@ from meshinfer.models.sources.gguf import take_gguf
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
 from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files, tagged_id
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
-from meshinfer.models.sources.local_files import blob_digest
+from meshinfer.models.sources.local_files import blob_digest, state_of
 from meshinfer.models.sources.other_stores import newest_snapshot
 from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.models.store import PartialModel
@@ -76,6 +78,8 @@ class HubSource:
     find_base: FindBase = field(default=no_base, compare=False, repr=False)
     prefers_cache: bool = field(default=False, compare=False, repr=False)
     """Whether a revision that is complete in the hub's cache is taken without asking the hub."""
+    snapshot: Path | None = field(default=None, compare=False, repr=False)
+    """The revision in the hub's cache to take. Nothing is then downloaded, even if it is incomplete."""
     transfer: MeasuredDownload = field(default=MeasuredDownload(), init=False, compare=False, repr=False)
     _revision: str = field(default="", init=False, compare=False, repr=False)
     _listed: Sequence[HubFile] = field(default=(), init=False, compare=False, repr=False)
@@ -91,6 +95,10 @@ class HubSource:
         if split_tag(pulled)[0] == self.repository:
             self.repository = pulled  # a stored model keeps its quantisation
         repository = HubRepository(self.repository)
+        if self.snapshot:
+            self._cached = self.snapshot
+            files = [self.snapshot / file.name for file in self._gguf_in(self.snapshot)] or named_files(self.snapshot)
+            return self.snapshot.name + state_of(files)
         if self.prefers_cache:
             with suppress(MeshinferError):
                 self._cached = self._in_cache(PeerLost("not in the cache"))
@@ -158,7 +166,7 @@ class HubSource:
         note_unused(names, staging)
         return {file.stored_name: file.sha256 for file in self._files if file.sha256}
 
-    def share(self, directory: Path) -> None:
+    def share(self, directory: Path) -> HubCopy | None:
         """Link the stored model's verified weights into the hub's cache, where other programs find them.
 
         If the cache is on another disk or cannot be written, it gets no model. Text files are copied: people edit them.
@@ -167,9 +175,9 @@ class HubSource:
         is_unchanged = any((directory / file.stored_name).exists() for file in self._files)  # not if it was converted
         names = [self._revision, *(part for file in self._files for part in file.name.split("/"))]
         if not is_unchanged or any(map(is_refused, names)) or constants.HF_HUB_DISABLE_SYMLINKS:
-            return
+            return None
         root = HubRepository(self.repository).cache
-        snapshot = root / "snapshots" / self._revision
+        snapshot, added = root / "snapshots" / self._revision, HubCopy(str(root.absolute()), {}, main_revision(root))
         with suppress(OSError):
             for path in (root / "blobs", root / "refs", snapshot):
                 path.mkdir(parents=True, exist_ok=True)
@@ -179,13 +187,18 @@ class HubSource:
                     name.parent.mkdir(parents=True, exist_ok=True)
                     remove(name)  # a link to a deleted blob
                     data = blob if HAS_SYMLINKS else name
-                    if not data.exists() and not is_stored_weights(file.stored_name):
+                    is_new = not data.exists()
+                    if is_new and not is_stored_weights(file.stored_name):
                         move(Path(shutil.copyfile(own, blob.with_suffix(".meshinfer"))), data)
-                    elif not data.exists() and not clone(own, data):
+                    elif is_new and not clone(own, data):
                         os.link(own, data)
                     if HAS_SYMLINKS:
+                        if is_new:
+                            added.add(blob)
                         name.symlink_to(os.path.relpath(blob, name.parent))
+                    added.add(name, file.sha256 or sha256_of(own, ProgressObserver()))
             (root / "refs" / MAIN).write_text(self._revision, encoding="utf-8")
+        return added
 
     def _fetch_adapter(self, scratch: Path, watch: ProgressObserver) -> LoraAdapter:
         """The repository's adapter, with its text files in a directory below `scratch`."""

@@ -23,12 +23,14 @@ from meshinfer.models.formats.config import plain_text
 from meshinfer.models.progress import ProgressObserver, read_chunks
 from meshinfer.models.sources.other_stores import hub_cache, lm_studio_folders
 from meshinfer.models.store import PartialModel
-from meshinfer.system.files import HAS_SYMLINKS, changed_at_ns, clone, link, move, remove
+from meshinfer.system.files import HAS_SYMLINKS, changed_at_ns, clone, link, move, remove, resize, symlink
 
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 _WEIGHTS = (".safetensors", ".gguf")
 _TEXTS = (".json", ".jinja", ".txt")
 _SAMPLE_BYTES = 256 * 1024
+_HEADER_BYTES = 64 * 1024**2
+"""Most GGUF headers have 2 to 15 MB, and those of safetensors less."""
 
 
 def blob_digest(path: Path) -> str:
@@ -76,6 +78,12 @@ def take_file(
             return
     for old in (target, unfinished):
         remove(old)
+    if staging.only_describes and name.endswith(_WEIGHTS):
+        if not (symlink(path.resolve(), target) or link(path.resolve(), target)):
+            with path.open("rb") as source:
+                target.write_bytes(source.read(_HEADER_BYTES))
+            resize(target, status.st_size)
+        return
     if not clone(path, unfinished):
         if name.endswith(_WEIGHTS):
             if (is_immutable or _is_download(path)) and link(path.resolve(), target):

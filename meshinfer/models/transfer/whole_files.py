@@ -26,7 +26,7 @@ from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.engine_jobs import describe as describe_in_engine
 from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_stored_weights
 from meshinfer.models.formats.own_code import code_files
-from meshinfer.models.manifest import check_info, files_digest, text_files
+from meshinfer.models.manifest import Provenance, check_info, files_digest, text_files
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore, PartialModel
@@ -47,11 +47,12 @@ async def fetch_from_peer(
     fetched: ModelPart | None = None,
     *,
     replaces: bool = False,
+    reason: str = "",
 ) -> ModelInfo:
     """Fetch the missing files of a model and store it. Cancelling keeps the data that has arrived.
 
     `fetched` is a part on the same disk with all of the model, if it has been fetched in another way. `describe` replaces the
-    engine. With `replaces`, the model takes the place of a version that is stored here.
+    engine. With `replaces`, the model takes the place of a version that is stored here. For `reason`, see `Provenance`.
 
     Raises:
         ProtocolError: `info` is invalid.
@@ -89,7 +90,7 @@ async def fetch_from_peer(
     with ExitStack() as lock:
         made = await trio.to_thread.run_sync(lock.enter_context, store.making(model_id, cancellable_watch))
         held = store.info(model_id)
-        staging = replace(made, replaces=held is not None)
+        staging = replace(made, replaces=held is not None, provenance=Provenance(reason=reason))
         if held and not replaces:
             if held.card.digest != info.card.digest:
                 raise Refused(

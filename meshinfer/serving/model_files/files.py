@@ -29,7 +29,8 @@ from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
-from meshinfer.models.manifest import files_digest, has_code, has_gguf
+from meshinfer.models.found_descriptions import FoundDescription, FoundDescriptions
+from meshinfer.models.manifest import FOR_SEAT, files_digest, has_code, has_gguf
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head, pieces_in
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -112,6 +113,8 @@ class ModelFiles:
         self._fetching = Locks[ModelId]()
         self._fetching_texts = Locks[ModelId]()
         self._text_versions: dict[Path, tuple[ModelId, str]] = {}
+        self._found = FoundDescriptions(text_cache.root / ".found")
+        self._describing = trio.CapacityLimiter(2)  # each runs an engine process
         transport.serve(MODEL_CHUNK, self._on_request)
 
     async def path(self, model_id: ModelId, progress: Callable[[int, int], None]) -> Path:
@@ -133,7 +136,7 @@ class ModelFiles:
                 if not self._cards.holders(model_id) and await trio.to_thread.run_sync(find_model, model_id):
                     await self._pull(model_id, note, check_for_update=False)
                 else:
-                    await self._fetch(model_id, note)
+                    await self._fetch(model_id, note, reason=FOR_SEAT)
         await trio.to_thread.run_sync(self._store.verify, model_id)
         return await trio.to_thread.run_sync(self._store.path, model_id)
 
@@ -156,8 +159,22 @@ class ModelFiles:
                 log.warning("pulling %s from the hub instead of another node: %s", model_id, error)
             else:
                 if held is None or not held.origin:
+                    await self.claim(model_id)
                     return
         await self._pull(model_id, progress)
+
+    async def claim(self, model_id: ModelId) -> None:
+        """See `ModelStore.claim`."""
+        await trio.to_thread.run_sync(self._store.claim, model_id)
+
+    async def describe_found(self, model_id: ModelId) -> FoundDescription | None:
+        """The card and the text files of a model that another program holds, without storing it. Raises as a pull."""
+        async with self._fetching_texts.hold(model_id):
+            watch = cancellable(ProgressObserver())
+            found = await trio.to_thread.run_sync(self._found.get, model_id, watch, limiter=self._describing)
+        if found:
+            self._text_versions[found.directory] = model_id, found.card.digest[:16]
+        return found
 
     async def _pull(
         self, model_id: ModelId, progress: Callable[[Progress], None], *, check_for_update: bool = True
@@ -311,7 +328,9 @@ class ModelFiles:
         exchange, holders, reader = self._require_exchange(), self._holders(info), self._reader(info)
         return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
-    async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False) -> None:
+    async def _fetch(
+        self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False, reason: str = ""
+    ) -> None:
         info = await self._cards.get(model_id)
         # The engine describes a whole copy. Only for GGUF files does it need no extra for that.
         if not (has_gguf(info) and info.card.extra in self._cards.mesh_extras()):
@@ -328,7 +347,7 @@ class ModelFiles:
                 log.warning("%s: copying its files in control messages", error)
                 part = None
             reader, watch = self._reader(info), _observer(progress)
-            await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces)
+            await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces, reason=reason)
         if part is not None and self._exchange is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)
 

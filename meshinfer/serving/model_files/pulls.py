@@ -73,6 +73,9 @@ class Transfers:
         finally:
             self._running.remove(transfer)
 
+    def has(self, model_id: ModelId) -> bool:
+        return any(each.model_id == model_id for each in self._running)
+
     def reports(self) -> tuple[TransferReport, ...]:
         """The transfers that have received bytes, one per model."""
         found = {each.model_id: each.report() for each in self._running if each.progress.total_bytes}

@@ -50,14 +50,14 @@ class PoolGrowth:
         self._longest: dict[ModelId, tuple[Hashable, int]] = {}
         """By model, the memory of the nodes at the last request, and the longest context that it holds."""
 
-    async def usable_context(self, model_id: ModelId) -> int:
+    async def usable_context(self, model_id: ModelId, card: ModelCard | None = None) -> int:
         """The longest conversation to which the model's pool can grow, if all unpinned models are evicted.
 
         If the model does not fit beside the pinned ones, this is what it would have without them. If it does not fit at all, it
         is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.
-        For the same reason, nodes that were lost lately still count.
+        For the same reason, nodes that were lost lately still count. A model that no node stores needs its `card`.
         """
-        card = (await self._this_node.model_cards.get(model_id)).card
+        card = card or (await self._this_node.model_cards.get(model_id)).card
         if card.embedder:
             return context_limit(card)
         own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]

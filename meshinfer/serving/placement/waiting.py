@@ -239,7 +239,7 @@ class NodeWaits:
             return []
         card = await self._card(model_id)
         if card is None or missing_layers(self._present(), card):
-            return [each for each in lost if model_id in each.model_ids]
+            return [each for each in lost if model_id in absences.models_of(each)]
         for count in range(min(len(lost), MOST_AWAITED) + 1):
             if await self._longest_context(card, latest := lost[len(lost) - count :]) >= max(1, tokens):
                 return latest

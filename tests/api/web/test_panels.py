@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 import trio
@@ -20,6 +21,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.topology.card import TransferReport
+from meshinfer.wire.model_copies import CopiesReport
 from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.admin.test_forms import as_windows
 
@@ -139,6 +141,17 @@ def test_layers_of_a_model_are_shown_and_can_be_deleted(start_node: Callable[...
         expect(page.get_by_text("laptop-0 (this node): 300 MiB of them")).to_be_visible()
         expect(page.get_by_role("button", name="Delete split")).to_be_visible()
         expect(page.get_by_text("Copy to this node")).to_be_visible()
+
+
+def test_a_deletion_shows_what_remains(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node()
+    node.backend.models = lambda: (ModelEntry(ModelId("owner/far"), "digest", GIB, (NODE_IDS[1],), "", {}),)
+    node.backend.delete_copies = AsyncMock(return_value=[("ben", CopiesReport(remains=("a copy; `rm` deletes it",)))])
+    with open_page(node, "#/models") as page:
+        page.get_by_role("button", name="Delete far").click()
+        expect(page.get_by_text("Still on ben: a copy; rm deletes it.")).to_be_visible()
+        page.get_by_role("button", name="Dismiss").click()
+        expect(page.get_by_text("Still on ben")).to_have_count(0)
 
 
 def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):

@@ -1,0 +1,61 @@
+"""Describes the models of other programs without storing them, for routes that only show a model or count its tokens."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.models import engine_jobs
+from meshinfer.models.disk import directory_name, disk_errors
+from meshinfer.models.formats.extras import LLAMA, VLM
+from meshinfer.models.formats.filenames import is_stored_weights
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.followed import followed_source
+from meshinfer.models.sources.other_stores import find_model
+from meshinfer.models.store import PartialModel
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.system.files import remove, remove_tree
+
+
+@dataclass(frozen=True, slots=True)
+class FoundDescription:
+    """A model's card and the directory with its text files. The card's digest is not that of the stored model."""
+
+    card: ModelCard
+    directory: Path
+
+
+class FoundDescriptions:
+    """Keeps descriptions below `root` until their source changes or the agent restarts."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._known: dict[ModelId, FoundDescription] = {}
+        remove_tree(root, ignore_errors=True)
+
+    def get(self, model_id: ModelId, watch: ProgressObserver) -> FoundDescription | None:
+        """None if no program holds the model. Reads only headers and text files. Blocks, and raises as a pull."""
+        found = find_model(model_id)
+        if found is None or found.model_id != model_id:
+            return None
+        from meshinfer.models.sources.choice import source_at  # noqa: PLC0415 - most agents never need the sources
+
+        digest = digest_hex(os.fsencode(repr(followed_source(found))), length_bytes=32)
+        if known := self._known.get(model_id):
+            if known.card.digest == digest and known.directory.exists():
+                return known
+            remove_tree(self._known.pop(model_id).directory.parent, ignore_errors=True)
+        root = self._root / f"{directory_name(model_id)}@{digest[:16]}"
+        staging = PartialModel(model_id, root, mesh_extras=(LLAMA, VLM), only_describes=True)
+        with disk_errors(self._root):
+            try:
+                source_at(model_id, str(found.path)).fill(staging, watch)
+                card = engine_jobs.describe(staging.files, model_id, watch, digest=digest)
+            finally:
+                for path in staging.files.glob("*"):
+                    if is_stored_weights(path.name):
+                        remove(path)  # a hard link would keep the space in use
+        self._known[model_id] = FoundDescription(card, staging.files)
+        return self._known[model_id]

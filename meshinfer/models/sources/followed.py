@@ -1,0 +1,58 @@
+"""Detects changes of a model in another program's store. It reads no weights, so a request can wait for it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import digest_hex
+from meshinfer.models.formats.runnable import named_files
+from meshinfer.models.manifest import FollowedSource
+from meshinfer.models.sources.other_stores import HUB_CACHE, OLLAMA, FoundModel, lm_studio_folders, newest_snapshot
+
+
+def followed_source(found: FoundModel) -> FollowedSource:
+    """The present state of a model that is about to be taken. Raises OSError."""
+    if found.program == OLLAMA:
+        root = found.path.parents[4] / "blobs"
+    elif found.program == HUB_CACHE:
+        root = snapshot_of(found.path).parents[2]
+    else:
+        root = next((each for each in lm_studio_folders() if each in found.path.parents), found.path.parent)
+    return FollowedSource(found.program, str(root), str(found.path), _state(found.program, found.path))
+
+
+def source_now(known: FollowedSource) -> FollowedSource | None:
+    """The present state of a source; None if its program has removed it.
+
+    A store that is unreadable or missing as a whole counts as unchanged: its disk may be disconnected.
+    """
+    path = Path(known.path)
+    try:
+        if known.program == HUB_CACHE:
+            snapshot = snapshot_of(path)
+            newest = (newest_snapshot(snapshot.parents[1]) or snapshot) / path.relative_to(snapshot)
+            path = newest if newest.is_file() or (newest.is_dir() and named_files(newest)) else path
+        return FollowedSource(known.program, known.root, str(path), _state(known.program, path))
+    except FileNotFoundError as error:
+        is_removed = error.filename == str(path) and os.path.isdir(known.root)  # noqa: PTH112 - `Path` may raise
+        return None if is_removed else known
+    except (OSError, ValueError, MeshinferError):  # also a config that is half written
+        return known
+
+
+def snapshot_of(path: Path) -> Path:
+    """The directory of the revision to which a path in the hub's cache belongs."""
+    return next(each for each in (path, *path.parents) if each.parent.name == "snapshots")
+
+
+def _state(program: str, path: Path) -> str:
+    if program == OLLAMA:
+        return digest_hex(path.read_bytes())  # it lists the digests of all files
+    # Beside a GGUF file are its other parts and its projector.
+    files = named_files(path) if path.is_dir() else [path, *sorted(filter(Path.exists, path.parent.glob("*.gguf")))]
+    if not files:
+        raise FileNotFoundError(0, "no files", str(path))
+    statuses = ((file.name, file.stat()) for file in files)
+    return digest_hex(*(os.fsencode(f"{name} {each.st_size} {each.st_mtime_ns}") for name, each in statuses))

@@ -1,0 +1,245 @@
+"""Deletes a model on this node, and its automatic copies on all others (`models.deletion`).
+
+A deletion is a tombstone in the registry, so it also reaches nodes that are away. The node that makes it also calls the
+others, to report to the user what remains.
+
+Each node applies a tombstone once, and records that in its home: a node that keeps the model may hand out new copies
+afterwards. Versions that were pulled after the tombstone stay. Copies that are in use are deleted when they are idle.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+
+import msgspec
+import trio
+
+from meshinfer.base.errors import MeshinferError, Refused, UnknownInstance, UnknownModel
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.locks import Locks
+from meshinfer.base.polling import wait_until
+from meshinfer.models import deletion
+from meshinfer.models.store import ModelStore
+from meshinfer.models.versions import versions_in
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.pulls import Transfers
+from meshinfer.serving.service import Serving
+from meshinfer.system.files import read_file, write_atomically
+from meshinfer.topology.card import NodeCard
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import ModelInfo
+from meshinfer.wire.model_copies import DELETE_COPIES, CopiesReport, DeleteCopies, DeletionReports
+
+log = logging.getLogger(__name__)
+
+FILE_NAME = "deletions.json"
+CALL_SECONDS = 10.0
+"""Raising it keeps the user waiting for a laptop that fell asleep."""
+IDLE_SECONDS = 4.5
+"""How long a call waits for a model that looks busy. Nodes report their sessions up to 4 s late."""
+RETRY_SECONDS = 5.0
+_ANNOUNCE_SECONDS = 3.0
+_POLL_SECONDS = 0.1
+
+
+class ModelDeletions:
+    """Makes and applies tombstones. `announce` updates the models on this node's card."""
+
+    def __init__(
+        self, serving: Serving, store: ModelStore, transfers: Transfers, announce: Callable[[], Awaitable[None]]
+    ) -> None:
+        assert serving.registry is not None
+        self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
+        self._store, self._transfers, self._announce = store, transfers, announce
+        self._home = self._node.settings.home
+        self._applied: dict[ModelId, int] = {}
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            self._applied = msgspec.json.decode(read_file(self._home / FILE_NAME), type=dict[ModelId, int])
+        self._applying, self._writing = Locks[ModelId](), trio.Lock()
+        self._node.transport.serve(DELETE_COPIES, self._on_request)
+
+    async def run(self) -> None:
+        """Apply new tombstones, until cancelled."""
+        watch = self._node.mesh.changes()
+        tried_at: dict[tuple[ModelId, int], float] = {}
+        while True:
+            self._planner.node_waits.absences().deletions = tombstones = self._registry.deletions
+            pending = [each for each in tombstones.items() if not self._is_applied(*each)]
+            tried_at = {each: tried_at.get(each, -math.inf) for each in pending}
+            for each in pending:
+                if trio.current_time() >= tried_at[each] + RETRY_SECONDS:
+                    tried_at[each] = trio.current_time()
+                    await self._apply(*each)
+            with trio.move_on_after(RETRY_SECONDS if pending else math.inf):
+                await watch.changed()
+
+    async def delete(self, model_id: ModelId) -> DeletionReports:
+        """Delete a model that no runner of this machine uses, and a base model that only it needed.
+
+        Raises:
+            UnknownModel: no node has a copy that may be deleted. Otherwise as `ModelStore.remove`.
+        """
+        records = self._registry.records
+        base_id = await trio.to_thread.run_sync(deletion.unneeded_base, self._store, model_id, records)
+        reports: DeletionReports = []
+        with trio.CancelScope(shield=True):  # a client that disconnects must not leave it half done
+            reports += await self._delete(model_id)
+            if base_id and not self._node.instances_of(base_id):
+                with suppress(UnknownModel):
+                    reports += await self._delete(base_id)
+        return reports
+
+    async def free(self, model_id: ModelId) -> bool:
+        """Unload the instances that use the model on this machine. False if it is busy."""
+        if self._is_busy(model_id):
+            return False
+        for instance in self._instances(model_id):
+            with suppress(UnknownInstance):  # another node was faster
+                await self._planner.delete(instance.instance_id)
+        return True
+
+    async def _delete(self, model_id: ModelId) -> DeletionReports:
+        own, absences = self._node.own_card(), self._planner.node_waits.absences()
+        away = {node: each.card for node, each in absences.absent.items() if model_id in absences.models_of(each)}
+        cards = {**away, **self._node.mesh.topology().by_id}.values()
+        others = [card for card in cards if card.machine_id != own.machine_id and _files_on(card, model_id)]
+        known_ms = [each.pulled_at_ms for each in versions_in(cards, model_id).values()]
+        known_ms.append(self._registry.deletions.get(model_id, 0))
+        at_ms = await trio.to_thread.run_sync(deletion.deletion_time_ms, self._store, model_id, known_ms)
+        try:
+            here = await trio.to_thread.run_sync(deletion.delete_here, self._store, self._home, model_id)
+        except UnknownModel:
+            here = CopiesReport(remains=await trio.to_thread.run_sync(deletion.remains_of, self._store, model_id))
+        reports = [(own.name, here)]
+        if here.deletes or others:
+            await self._announce()
+            await self._registry.note_deletion(model_id, at_ms)
+            await self._apply(model_id, at_ms)
+            reports += await self._ask_all(others, away, DeleteCopies(model_id, at_ms))
+        if not any(report.deletes for _, report in reports):
+            raise deletion.nothing_to_delete(model_id, reports)
+        return reports
+
+    async def _ask_all(
+        self, cards: Collection[NodeCard], away: Collection[NodeId], request: DeleteCopies
+    ) -> DeletionReports:
+        reports: DeletionReports = []
+
+        async def ask(card: NodeCard) -> None:
+            report = _unreached(card, request.model_id)
+            if card.node_id not in away and card.model_records is not None:
+                with suppress(MeshinferError):
+                    report = await self._ask(card.node_id, request)
+            reports.append((card.name, report))
+
+        async with trio.open_nursery() as nursery:
+            for card in cards:
+                nursery.start_soon(ask, card)
+        return sorted(reports, key=lambda each: each[0])
+
+    async def _ask(self, node: NodeId, request: DeleteCopies) -> CopiesReport:
+        mesh = self._node.mesh
+        report = decode(CopiesReport, await mesh.call(node, DELETE_COPIES, encode(request), CALL_SECONDS))
+        if report.keeps_model:
+            return report
+
+        def is_announced() -> bool:
+            card = mesh.topology().by_id.get(node)
+            return card is None or not _files_on(card, request.model_id)
+
+        with trio.move_on_after(_ANNOUNCE_SECONDS):  # so that the client's next list lacks the model
+            await wait_until(is_announced, _POLL_SECONDS)
+        return replace(report, deletes=True)  # also if the tombstone has arrived before the call
+
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        request = decode(DeleteCopies, payload)
+        model_id = request.model_id
+        await self._registry.note_deletion(model_id, request.at_ms)
+        if obstacle := await self._apply(model_id, request.at_ms, IDLE_SECONDS):
+            return encode(CopiesReport(remains=(f"a copy that is deleted later, because {obstacle}",)))
+        kept = await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id)
+        remains = await trio.to_thread.run_sync(deletion.remains_of, self._store, model_id)
+        return encode(CopiesReport(keeps_model=kept is not None, remains=remains))
+
+    def _is_applied(self, model_id: ModelId, at_ms: int) -> bool:
+        return self._applied.get(model_id, -1) >= at_ms
+
+    async def _apply(self, model_id: ModelId, at_ms: int, wait_seconds: float = 0.0) -> str:
+        """Apply a tombstone, unless that is done. Returns why it has to be tried again, or an empty string."""
+        async with self._applying.hold(model_id):
+            if self._is_applied(model_id, at_ms):
+                return ""
+            try:
+                await self._delete_copies(model_id, at_ms, wait_seconds)
+            except (MeshinferError, OSError) as error:
+                log.debug("the copies of %s are deleted later: %s", model_id, error)
+                return error.what if isinstance(error, MeshinferError) else str(error)
+            self._applied[model_id] = at_ms
+        async with self._writing:
+            with suppress(OSError):  # the next start then applies it again
+                content = msgspec.json.encode(self._applied)
+                await trio.to_thread.run_sync(write_atomically, self._home / FILE_NAME, content)
+        return ""
+
+    async def _delete_copies(self, model_id: ModelId, at_ms: int, wait_seconds: float) -> None:
+        versions = versions_in(self._node.mesh.topology().nodes, model_id).values()
+        pulled_again = tuple(each.digest for each in versions if each.pulled_at_ms > at_ms)
+
+        def is_deleted(info: ModelInfo) -> bool:
+            return info.pulled_at_ms <= at_ms and not info.card.digest.startswith(pulled_again)
+
+        await trio.to_thread.run_sync(self._store.directory.require)
+        await trio.to_thread.run_sync(self._store.observe_pull_time, at_ms)
+        if await trio.to_thread.run_sync(deletion.has_automatic_copy, self._store, model_id, is_deleted):
+            with trio.move_on_after(wait_seconds):
+                await wait_until(lambda: not self._is_busy(model_id), _POLL_SECONDS)
+            is_later = all(each.placement.model_digest.startswith(pulled_again) for each in self._instances(model_id))
+            if self._transfers.has(model_id) or not (is_later or await self.free(model_id)):
+                raise Refused("it is in use")
+            await trio.to_thread.run_sync(self._store.remove_automatic, model_id, is_deleted)
+            log.info("deleted this node's copy of %s, which a user has deleted", model_id)
+            await self._announce()
+        if pulled_again or await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id):
+            return
+        await trio.to_thread.run_sync(deletion.delete_texts, self._home, model_id)
+        absences = self._planner.node_waits.absences()
+        if not any(each.state == "ready" for each in self._node.instances_of(model_id)):
+            for instance in absences.interrupted(model_id):
+                absences.forget(instance.instance_id)
+            await self._planner.loads.forget(model_id)
+
+    def _instances(self, model_id: ModelId) -> list[Instance]:
+        machine_id = self._node.own_card().machine_id
+        here = {card.node_id for card in self._node.mesh.topology().nodes if card.machine_id == machine_id}
+        return [
+            each
+            for each in self._node.instances()
+            if model_id in {each.placement.model_id, each.placement.draft} and here & set(each.placement.node_ids)
+        ]
+
+    def _is_busy(self, model_id: ModelId) -> bool:
+        """A draft model is busy until the model that it serves is unloaded."""
+        return any(
+            each.sessions or each.state in {"placing", "loading"} or each.placement.model_id != model_id
+            for each in self._instances(model_id)
+        )
+
+
+def _files_on(card: NodeCard, model_id: ModelId) -> bool:
+    return any(each.model_id == model_id for each in (*card.models, *card.parts, *card.rank_parts))
+
+
+def _unreached(card: NodeCard, model_id: ModelId) -> CopiesReport:
+    """The report for a node that gives none."""
+    is_whole = any(each.model_id == model_id for each in card.models)
+    what = "a copy" if is_whole else "some layers"
+    if card.model_records is None:
+        remains = f"{what}, because it runs an earlier release; run `meshinfer rm {model_id}` there"
+        return CopiesReport(keeps_model=is_whole, remains=(remains,))
+    unless = ", or for good if it was pulled there" if is_whole else ""
+    return CopiesReport(deletes=True, keeps_model=is_whole, remains=(f"{what}, until that laptop is back{unless}",))

@@ -1,0 +1,208 @@
+"""Keeps the models that were taken from other programs' stores without a pull equal to their sources.
+
+    the source was    the stored model
+    ────────────────  ───────────────────────────────────────────────────────────────────────────────
+    changed           is replaced, and requests wait for that
+    removed           is deleted, unless a name that `create` or `cp` has made needs its weights
+    made unusable     is refused if it is Ollama's. Other programs may be in the middle of a download.
+
+The node that holds such a model polls its source, and checks it for each request. Other origins ask that node.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import FileInUse, MeshinferError, Refused
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.polling import wait_until
+from meshinfer.base.ticks import next_tick
+from meshinfer.models.deletion import has_own_models, readable_manifest
+from meshinfer.models.manifest import FollowedSource, Manifest
+from meshinfer.models.pull_process import follow_in_process
+from meshinfer.models.sources.followed import source_now
+from meshinfer.models.sources.other_stores import OLLAMA
+from meshinfer.models.store import ModelStore
+from meshinfer.models.versions import versions_in
+from meshinfer.serving.model_files.deletions import IDLE_SECONDS, ModelDeletions
+from meshinfer.serving.model_files.pulls import Transfer, Transfers
+from meshinfer.serving.service import Serving
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import ModelInfoRequest
+from meshinfer.wire.model_copies import CHECK_SOURCE, SourceChecked
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 2.0
+FRESH_SECONDS = 0.5
+"""How long another node's reply counts. Raising it saves round trips, and lets an old version serve for longer."""
+REPLY_SECONDS = 0.5
+"""The most that a node which does not reply delays a request."""
+RETRY_SECONDS = 60.0
+"""A failed update is repeated after this time, which doubles with each failure, or when its source changes again."""
+_ANNOUNCE_SECONDS = 5.0
+_POLL_SECONDS = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    source: FollowedSource | None
+    refusal: str
+    at: float
+    pause_seconds: float
+
+
+def _has_arrived(checked: SourceChecked, announced_ms: int) -> bool:
+    """Whether gossip has delivered the result. A node may also announce the parts of a later version."""
+    return announced_ms >= checked.pulled_at_ms if checked.pulled_at_ms else not announced_ms
+
+
+class FollowedModels:
+    """Updates this node's followed models. `announce` updates the models on its card."""
+
+    def __init__(
+        self,
+        serving: Serving,
+        store: ModelStore,
+        deletions: ModelDeletions,
+        transfers: Transfers,
+        announce: Callable[[], Awaitable[None]],
+    ) -> None:
+        assert serving.registry is not None
+        self._serving, self._node, self._registry = serving, serving.this_node, serving.registry
+        self._store, self._deletions, self._transfers, self._announce = store, deletions, transfers, announce
+        self._updating: set[ModelId] = set()
+        self._failures: dict[ModelId, _Failure] = {}
+        self._fresh_until: dict[tuple[NodeId, ModelId], float] = {}
+        self._changes, self._to_update = trio.open_memory_channel[tuple[Manifest, FollowedSource | None]](math.inf)
+        self._node.transport.serve(CHECK_SOURCE, self._on_request)
+
+    async def run(self) -> None:
+        """Poll the sources and run the updates, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                own = self._node.own_card()
+                for version in own.versions:
+                    if version.is_followed and not own.main_node_id:
+                        await self._check(version.model_id)
+                with trio.move_on_at(next_tick(LOOK_SECONDS)):
+                    async for change in self._to_update:
+                        nursery.start_soon(self._update, *change)
+
+    async def wait_until_current(self, model_id: ModelId) -> bool:
+        """Wait until the mesh's version of a model matches its source. Returns False at once if it follows none.
+
+        Raises:
+            Refused: the source has changed, and the stored version cannot be replaced.
+        """
+        followers = self._followers(model_id)
+        for node in followers:
+            is_fresh = trio.current_time() < self._fresh_until.get((node, model_id), 0.0)
+            if not is_fresh and node not in self._node.mesh.doubtful():
+                await self._wait_for(node, model_id)
+        return bool(followers)
+
+    def _followers(self, model_id: ModelId) -> dict[NodeId, int]:
+        """The nodes whose copy follows a source, with the time of their version. Further GPUs share their main node's."""
+        cards = (card for card in self._node.mesh.topology().nodes if not card.main_node_id)
+        return {node: each.pulled_at_ms for node, each in versions_in(cards, model_id).items() if each.is_followed}
+
+    async def _wait_for(self, node: NodeId, model_id: ModelId) -> None:
+        reply = await self._ask(node, model_id, REPLY_SECONDS)
+        while reply and reply.is_updating:
+            await trio.sleep(_POLL_SECONDS)
+            reply = await self._ask(node, model_id, self._node.settings.call_timeout_seconds)
+        if reply and reply.refusal:
+            raise Refused(reply.refusal, do=f"correct the model in that program on {self._node.called(node)}")
+        if checked := reply:
+            with trio.move_on_after(_ANNOUNCE_SECONDS):
+                await wait_until(lambda: _has_arrived(checked, self._followers(model_id).get(node, 0)), _POLL_SECONDS)
+        if node != self._node.node_id:
+            self._fresh_until[node, model_id] = trio.current_time() + FRESH_SECONDS
+
+    async def _ask(self, node: NodeId, model_id: ModelId, seconds: float) -> SourceChecked | None:
+        with trio.move_on_after(seconds), suppress(MeshinferError):
+            if node == self._node.node_id:
+                return await self._check(model_id)
+            request, timeout_seconds = encode(ModelInfoRequest(model_id)), self._node.settings.call_timeout_seconds
+            return decode(SourceChecked, await self._node.mesh.call(node, CHECK_SOURCE, request, timeout_seconds))
+        return None
+
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(await self._check(decode(ModelInfoRequest, payload).model_id))
+
+    async def _check(self, model_id: ModelId) -> SourceChecked:
+        """Compare a stored model with its source, and start its update if they differ."""
+
+        def read() -> tuple[Manifest, FollowedSource | None] | None:
+            held = readable_manifest(self._store, model_id)
+            return (held, source_now(held.provenance.follows)) if held and held.provenance.follows else None
+
+        was_updating = model_id in self._updating
+        found = None if was_updating else await trio.to_thread.run_sync(read, abandon_on_cancel=True)
+        if was_updating or model_id in self._updating:
+            return SourceChecked(is_updating=True)
+        if found is None:
+            return SourceChecked()
+        held, source = found
+        if source == held.provenance.follows or (source is None and has_own_models(model_id, self._registry.records)):
+            return SourceChecked(pulled_at_ms=held.info.pulled_at_ms)
+        failure = self._failures.get(model_id)
+        if failure and failure.source == source and trio.current_time() < failure.at + failure.pause_seconds:
+            return SourceChecked(pulled_at_ms=held.info.pulled_at_ms, refusal=failure.refusal)
+        self._updating.add(model_id)
+        self._changes.send_nowait(found)
+        return SourceChecked(is_updating=True)
+
+    async def _update(self, held: Manifest, source: FollowedSource | None) -> None:
+        assert held.provenance.follows is not None
+        model_id, program = held.info.card.model_id, held.provenance.follows.program
+        change = f"{model_id} has changed in {program}" if source else f"{model_id} was removed from {program}"
+        log.info("%s", change)
+        earlier = self._failures.pop(model_id, None)
+        try:
+            await (self._replace(model_id) if source else self._remove(model_id))
+            await self._announce()
+        except (MeshinferError, OSError) as error:
+            what = f"{change}, but {error.what if isinstance(error, MeshinferError) else error}"
+            log.warning("%s", what)
+            first = RETRY_SECONDS if source else LOOK_SECONDS
+            pause = 2 * earlier.pause_seconds if earlier and earlier.source == source else first
+            refusal = what[:1024] if program == OLLAMA or source is None else ""
+            self._failures[model_id] = _Failure(source, refusal, trio.current_time(), pause)
+        finally:
+            self._updating.discard(model_id)
+
+    async def _replace(self, model_id: ModelId) -> None:
+        with self._transfers.running(Transfer(model_id)) as transfer:
+            extras = self._node.model_cards.mesh_extras()
+            update = partial(follow_in_process, model_id, self._store.root, transfer.note, extras)
+            try:
+                await update()
+            except FileInUse:  # on Windows, a runner has the old version open
+                await self._free(model_id)
+                await update()
+
+    async def _remove(self, model_id: ModelId) -> None:
+        await self._free(model_id)
+        if self._followers(model_id).keys() - {self._node.node_id}:  # their programs still have it
+            await trio.to_thread.run_sync(self._store.remove, model_id)
+            return
+        reports = await self._deletions.delete(model_id)
+        if self._serving.cache and not any(report.keeps_model for _, report in reports):
+            await self._serving.cache.clear(model_id, None)
+
+    async def _free(self, model_id: ModelId) -> None:
+        deadline = trio.current_time() + IDLE_SECONDS
+        while not await self._deletions.free(model_id):
+            if trio.current_time() > deadline:
+                raise Refused("its earlier version is still in use")
+            await trio.sleep(_POLL_SECONDS)

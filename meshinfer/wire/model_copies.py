@@ -1,0 +1,47 @@
+"""Messages about the copies of a model on another node: their deletion, and whether they match their source."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import between, sized
+from meshinfer.base.wire_ids import WireModelId
+
+DELETE_COPIES = "delete-copies/1"
+CHECK_SOURCE = "check-source/1"
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteCopies:
+    """Request: delete the automatic copies of the versions that were pulled until `at_ms`."""
+
+    model_id: WireModelId
+    at_ms: Annotated[int, between(0, 2**53)]
+
+
+@dataclass(frozen=True, slots=True)
+class CopiesReport:
+    """The result of a deletion on one node."""
+
+    deletes: bool = False
+    """Whether the node has deleted weights, or will do so."""
+    keeps_model: bool = False
+    """Whether it still offers the whole model."""
+    remains: Annotated[tuple[Annotated[str, sized(1, 8192)], ...], sized(0, 64)] = ()
+    """For the user: each completes the sentence "Still on NODE: …"."""
+
+
+DeletionReports = list[tuple[str, CopiesReport]]
+"""The name and the report of each node that had something of the model."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceChecked:
+    """Reply to a `ModelInfoRequest` for a model that follows another program's store."""
+
+    is_updating: bool = False
+    pulled_at_ms: Annotated[int, between(0, 2**53)] = 0
+    """Of the stored version; 0 if the model is no longer stored or followed."""
+    refusal: Annotated[str, sized(0, 1024)] = ""
+    """Why the outdated version cannot be replaced."""

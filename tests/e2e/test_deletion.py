@@ -1,0 +1,121 @@
+"""Deletions and changes in Ollama's store, on two real agents. Only alpha has Ollama."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from meshinfer.cli.app import app
+from meshinfer.testing.agent_process import end
+from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, local_mesh, wait_until
+from tests.e2e.test_features import add, chat, language_model, question, split
+from tests.models.sources.test_local import in_ollama
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
+    directory = tmp_path_factory.mktemp("mesh")
+    for name in ("alpha", "beta"):
+        (directory / name / "models").mkdir(parents=True)
+    options = ("--set", "spare_runner=false", "--set", "standby=false")
+    with local_mesh(directory, directory / "alpha" / "models", ("beta",), *options) as started:
+        start(started, "alpha")
+        yield started
+
+
+def start(mesh: LocalMesh, *names: str) -> None:
+    for name in names:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("OLLAMA_MODELS", str(mesh.directory / f"user-{name}" / ".ollama" / "models"))
+            mesh.start(name)
+    mesh.wait_settled()
+
+
+def command(mesh: LocalMesh, name: str, *arguments: str) -> str:
+    return " ".join(CliRunner().invoke(app, [*arguments, "--home", str(mesh.directory / name)]).output.split())
+
+
+def copies(mesh: LocalMesh, name: str, model: str) -> list[Path]:
+    places = ("models", "models/.parts", "models/.partial", "text")
+    return [path for place in places for path in (mesh.directory / name / place).glob(f"*{model}*")]
+
+
+def listed(mesh: LocalMesh, name: str) -> list[str]:
+    answer = get(mesh.url(name), "/models")
+    return [*(each["model_id"] for each in answer["models"]), *answer.get("away", ())]
+
+
+def test_a_node_that_was_away_deletes_its_layers_unless_they_were_pulled_again(mesh: LocalMesh, tmp_path: Path) -> None:
+    for model in ("again", "gone"):
+        split(mesh, add(mesh, language_model(tmp_path / model)))
+    chat(mesh, "gone", question(5))
+    assert len(copies(mesh, "beta", "gone")) == 2
+    mesh.delete_all("alpha")
+    command(mesh, "beta", "load", "gone")
+    assert "gone" in (mesh.directory / "beta" / "loads.json").read_text()
+    end(mesh.agents["beta"].process)
+    assert "Still on beta: some layers, until that laptop is back" in command(mesh, "alpha", "rm", "gone")
+    wait_until(lambda: "gone" not in listed(mesh, "alpha"), SETTLE_SECONDS, "alpha does not wait for beta's layers")
+    end(mesh.agents["alpha"].process)
+    assert "when meshinfer runs here again" in command(mesh, "alpha", "rm", "again")
+    command(mesh, "alpha", "pull", str(tmp_path / "again"))
+    start(mesh, "alpha", "beta")
+    applied = mesh.directory / "beta" / "deletions.json"
+    wait_until(
+        lambda: applied.exists() and all(each in applied.read_text() for each in ("gone", "again")),
+        SETTLE_SECONDS,
+        "beta follows",
+    )
+    assert not copies(mesh, "beta", "gone")
+    assert "gone" not in (mesh.directory / "beta" / "loads.json").read_text()
+    assert copies(mesh, "beta", "again")
+
+
+def test_a_copy_that_was_pulled_on_another_node_stays_and_serves(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "kept"))
+    assert "alpha has the copy that was pulled there" in command(mesh, "beta", "rm", model)
+    command(mesh, "beta", "pull", model)
+    assert "Still on beta: the copy that was pulled there" in command(mesh, "alpha", "rm", model)
+    split(mesh, model)
+    chat(mesh, model, question(5))
+    assert copies(mesh, "alpha", model)
+    assert HTTP.request("DELETE", mesh.url("beta") + "/api/delete", json={"model": model}, timeout=60).is_success
+    assert copies(mesh, "alpha", model) == copies(mesh, "beta", model) == []
+    assert model not in listed(mesh, "beta")
+
+
+def test_ollamas_model_is_stored_only_to_run_and_follows_ollama(mesh: LocalMesh, model_store: Path) -> None:
+    weights = (model_store / "smollm2-135m" / "model.gguf").read_bytes()
+
+    def create(**layers: bytes) -> Path:
+        return in_ollama(mesh.directory / "user-alpha", "clerk/latest", model=weights, **layers)
+
+    def post(name: str, path: str, **body: Any) -> Any:
+        return HTTP.post(mesh.url(name) + path, json={"model": "clerk", **body}, timeout=PLACE_SECONDS)
+
+    def ask(name: str) -> Any:
+        return post(name, "/v1/chat/completions", messages=[question(5)], max_tokens=1)
+
+    create(system=b"Be brief.")
+    assert post("alpha", "/api/show").json()["details"]["family"] == "llama"
+    assert post("alpha", "/tokenize", content="Hello").json()["count"] == 1
+    assert post("alpha", "/api/generate", keep_alive=0).is_success
+    counted = post("alpha", "/v1/messages/count_tokens", messages=[question(5)]).json()["input_tokens"]
+    assert not copies(mesh, "alpha", "clerk")
+    assert ask("alpha").json()["usage"]["prompt_tokens"] == counted
+    for repeats, name in ((2, "beta"), (3, "alpha")):
+        create(system=b" ".join([b"Be brief."] * repeats))
+        assert ask(name).json()["usage"]["prompt_tokens"] == counted + 3 * (repeats - 1)
+    manifest = create(adapter=b"a")
+    assert "has changed in Ollama, but" in ask("beta").text
+    manifest.unlink()
+    assert ask("beta").status_code == 404
+    wait_until(
+        lambda: copies(mesh, "alpha", "clerk") == copies(mesh, "beta", "clerk") == [], SETTLE_SECONDS, "no copies"
+    )
