@@ -45,12 +45,7 @@ from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, observe_versions
-from meshinfer.serving.machine.facts import (
-    MachineFacts,
-    measure_with,
-    mlx_channels,
-    settings_on,
-)
+from meshinfer.serving.machine.facts import MachineFacts, measure_with, mlx_channels, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,

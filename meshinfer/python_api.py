@@ -16,13 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost
-from meshinfer.cli.agent_client import (
-    events_in,
-    get,
-    given,
-    open_stream,
-    post_and_wait,
-)
+from meshinfer.cli.agent_client import events_in, get, given, open_stream, post_and_wait
 from meshinfer.cli.agent_lookup import mesh_names
 from meshinfer.cli.autostart import provide_model
 from meshinfer.cli.background import api_key_of, ensure_agent

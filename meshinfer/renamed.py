@@ -417,6 +417,7 @@ RENAMED = {
     "serving.runner_watch:OVERDUE_SHARE": "serving.seats.runner_progress:OVERDUE_FACTOR",
     "serving.runner_watch:RunnerWatch": "serving.seats.runner_progress:RunnerProgress",
     "api.app:Address": "api.app:ApiAddress",
+    "api.model_names:with_mesh_name": "retired.api:with_mesh_name",
     "api.generation:reserved_context": "retired.api:reserved_context",
     "api.ollama_models:CARD_SECONDS": "api.models:CARD_SECONDS",
     "api.openai_request:MAX_BIASES": "api.sampling_options:MAX_BIASES",

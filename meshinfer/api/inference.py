@@ -28,10 +28,7 @@ from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import given_parameters
 from meshinfer.api.model_lookup import known_model, taken, up_to_date
-from meshinfer.api.model_names import (
-    MeantModel,
-    plain_name,
-)
+from meshinfer.api.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion

@@ -23,6 +23,7 @@ from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import without_images
 from meshinfer.api.ollama.request import Options, think_arguments
+from meshinfer.api.openai.completions import DEFAULT_MAX_TOKENS
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import positive_limit, refuse_misspelt, without_nulls
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions, supported_sampling, with_sampling
@@ -59,11 +60,12 @@ def with_defaults(
     own = validated(Options, {name: value for name, value in settings.parameters.items() if name not in given})
     # Both together, because a request may tune a sampler that the model switches on.
     options = validated(SamplingOptions, supported_sampling(settings.parameters | dict(given), ()))
+    has_own_limit = own.num_predict and ask.max_new_tokens in {None, DEFAULT_MAX_TOKENS}  # not to load or to count
     return replace(
         with_sampling(ask, options),
         seed=own.seed if own.seed is not None and own.seed >= 0 else ask.seed,
         stops=ask.stops or tuple(own.stop or ()),
-        max_new_tokens=positive_limit(own.num_predict) if ask.max_new_tokens is None else ask.max_new_tokens,
+        max_new_tokens=positive_limit(own.num_predict) if has_own_limit else ask.max_new_tokens,
         context_tokens=ask.context_tokens or positive_limit(own.num_ctx),
         template_arguments=_with_thinking(ask.template_arguments, settings.parameters.get("think"), "think" in given),
     )

@@ -16,10 +16,9 @@ not select another one by accident.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
@@ -144,6 +143,11 @@ class ModelNames:
             return [*records, ModelRecord(UNLISTED, model_id, model_id)], False
         return [*records, *([ModelRecord(UNLISTED, model_id)] if self._live(UNLISTED, model_id) else [])], True
 
+    def other_names(self, meant: MeantModel) -> list[str]:
+        """The listed names of the same weights that stay when this model is deleted."""
+        by_slot = {each.slot: each for each in (*self.records, *self.after_removal(meant)[0])}
+        return list(ModelNames(self.held, by_slot.values()).listed(meant.model_id))
+
     def _described(self, plain: str) -> str | None:
         is_taken = any(ModelRecord(kind, plain).slot in self._by_slot for kind in (OWN, PULLED))
         if (of_ollama := ollama_id(plain)) in self.held:
@@ -193,14 +197,6 @@ def own_name(name: str) -> str:
             expected="`name`, `name:tag` or `owner/name:tag`, of ASCII letters, digits, '.', '_' and '-'",
         )
     return plain
-
-
-def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:
-    """`body`, with its `model` replaced by an id if the name can only be resolved against this mesh's models."""
-    name = body.get("model")
-    if not isinstance(name, str) or len(name) > MAX_NAME_CHARACTERS:
-        return body
-    return {**body, "model": mesh_name(name, held())}
 
 
 def mesh_name(name: str, held: Iterable[ModelId]) -> str:

@@ -21,20 +21,8 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    home_names,
-    mesh_names,
-)
-from meshinfer.cli.options import (
-    ApiKeyOption,
-    ApiOption,
-    App,
-    HomeOption,
-    JsonOption,
-    home_or_default,
-    model_name,
-)
+from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names
+from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption, home_or_default, model_name
 from meshinfer.cli.settings_file import VARIABLES, settings_of, store
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home

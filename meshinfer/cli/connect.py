@@ -8,12 +8,7 @@ import typer
 
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    meant_model,
-    model_capabilities,
-    usable_context,
-)
+from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 from meshinfer.system.programs import user_shell

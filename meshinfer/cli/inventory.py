@@ -13,15 +13,9 @@ from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, post
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    meant_model,
-    mesh_model_ids,
-    mesh_names,
-    usable_context,
-)
+from meshinfer.cli.agent_lookup import agent_url, meant_model, mesh_names, usable_context
 from meshinfer.cli.load import cache_tokens, is_answering, is_embedder
-from meshinfer.cli.models import remove_model, store_of
+from meshinfer.cli.models import model_to_delete, remove_model, store_of
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -245,10 +239,11 @@ def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "",
     """Delete models from this node, and their automatic copies from others. An idle model is unloaded first."""
     url = api_of(home_or_default(home))
     for model in _to_delete(models, home, api_key, yes=yes):
-        if url:
+        names, meant = model_to_delete(model, home, api_key)
+        if url and meant and names.after_removal(meant)[1]:
             here, instances = own_node_ids(url, api_key), get(url, api_key, "/instance")["instances"]
             for each in instances:
-                is_here = each["model_id"] == model and any(seat["node_id"] in here for seat in each["seats"])
+                is_here = each["model_id"] == meant.model_id and any(seat["node_id"] in here for seat in each["seats"])
                 if is_here and not is_answering(each):
                     delete(url, api_key, f"/instance/{each['instance_id']}")
         remove_model(model, home, api_key)
@@ -261,26 +256,18 @@ def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOpt
 
 
 def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) -> list[str]:
-    """The ids of all these models, so that an ambiguous name deletes nothing."""
-    store, url = store_of(home), api_of(home_or_default(home))
-    stored: list[str] = [*(each.model_id for each in store.held()), *store.unfinished()]
-    known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
-    return list(dict.fromkeys(_confirmed(name, known, stored, yes=yes) for name in names))
+    """The whole names of all these models, so that an ambiguous name deletes nothing."""
+    return list(dict.fromkeys(_confirmed(name, home, api_key, yes=yes) for name in names))
 
 
-def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> str:
+def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
     """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
-    from meshinfer.cli.model_choice import id_or_name, model_among, whole_name
-    from meshinfer.models.catalogue import alias_of, forms_named, parse_model_name
-    from meshinfer.models.sources.other_stores import find_model
+    from meshinfer.cli.model_choice import meant_among
 
-    found = None if name in stored else find_model(name)
-    if found and not (forms_named(name) and alias_of(found.model_id)):
-        return found.model_id
-    if forms_named(name) and (own := parse_model_name(name, stored)) in stored:  # others may have its other form
-        return own
-    model = model_among(name, known)
-    if yes or model == name or model not in known or whole_name(id_or_name(name), known) == model:
+    names, whole = model_to_delete(name, home, api_key)
+    meant = whole or meant_among(name, names)
+    model = meant.name
+    if yes or whole or meant.model_id not in names.held:
         return model
     if not is_terminal(sys.stdin):
         raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")

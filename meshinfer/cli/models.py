@@ -12,19 +12,11 @@ from urllib.parse import quote
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import (
-    BadInput,
-    FileInUse,
-    MeshinferError,
-    MissingExtra,
-    NoRoom,
-    Refused,
-    UnknownModel,
-)
+from meshinfer.base.errors import FileInUse, MeshinferError, MissingExtra, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
-from meshinfer.cli.agent_lookup import agent_url, home_names, model_capabilities, update_selected
+from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names, model_capabilities, update_selected
 from meshinfer.cli.cache import clear_in_home
 from meshinfer.cli.extras import offer_for_images, offering_extra
 from meshinfer.cli.options import (
@@ -45,6 +37,7 @@ from meshinfer.models.formats.extras import install_command, installed_extras
 from meshinfer.transport.home_lock import api_of, make_home, models_of
 
 if TYPE_CHECKING:
+    from meshinfer.api.model_names import MeantModel, ModelNames
     from meshinfer.models.progress import Progress
     from meshinfer.models.store import ModelStore
     from meshinfer.wire.messages import ModelInfo
@@ -339,7 +332,7 @@ def _spread(
     what: str, as_id: str | None, wheel: Path | None, base: str, home: Path, api_key: str, *, as_json: bool
 ) -> str:
     """Let this home's agent bring a model to each node. What only this command can read is first stored here."""
-    from meshinfer.api.model_names import mesh_name
+    from meshinfer.cli.model_choice import whole_model
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.pull import is_path
     from meshinfer.models.sources.other_stores import find_model
@@ -350,8 +343,8 @@ def _spread(
     if as_id or wheel or base or is_path(what) or ((other := find_model(what)) and not other.is_hub_snapshot):
         model_id = get_model(what, home, api_key, as_id=as_id, wheel=wheel, base=base).card.model_id
     else:
-        held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
-        model_id = parse_model_name(mesh_name(what, held), held)
+        meant = whole_model(what, mesh_names(api, api_key))
+        model_id = meant.model_id if meant else parse_model_name(what)
     offering_extra(lambda: pull_by_agent(api, api_key, {"model": model_id, "spread": True}), home, api_key)
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
@@ -384,11 +377,10 @@ def _from_mesh(
 
     An earlier copy is replaced if the mesh has a newer version. If it has none, the result is None too.
     """
-    from meshinfer.api.model_names import mesh_name
-    from meshinfer.models.catalogue import parse_model_name
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.cli.model_choice import whole_model
     from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path
-    from meshinfer.models.sources.other_stores import find_model
 
     if api is None or is_path(what):
         return None
@@ -397,11 +389,9 @@ def _from_mesh(
     except MeshinferError as error:
         err.print(f"Not copied from the mesh: {error}", markup=False)
         return None
-    try:
-        model_id = found.model_id if (found := find_model(what)) else parse_model_name(mesh_name(what, held), held)
-    except BadInput:
-        return None  # the pull reports the error
-    stored = store.manifest(model_id)
+    if (meant := whole_model(what, ModelNames(held))) is None:
+        return None
+    stored = store.manifest(model_id := meant.model_id)
     if model_id not in held or (stored and not stored.source.startswith("peer ")):
         return None
     try:
@@ -443,38 +433,53 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
         return  # the agent has ended, or wants a key; the model is stored all the same
 
 
+def model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelNames, MeantModel | None]:
+    """The names that this home knows, and the model whose whole name `name` is. An alias prefers this node's form."""
+    from meshinfer.api.model_names import ModelNames
+    from meshinfer.cli.model_choice import whole_model
+
+    store = store_of(home)
+    stored = [*(each.model_id for each in store.held()), *store.unfinished()]
+    names = home_names(home, api_key, stored)
+    here = None if name in names.held else ModelNames(stored, names.records).exact(name)
+    return names, here or whole_model(name, names)
+
+
 def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     """Delete a model from this node, including an incomplete download, and its automatic copies from other nodes."""
-    from meshinfer.api.model_names import mesh_name
+    from meshinfer.api.model_names import MeantModel
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
-    from meshinfer.models.catalogue import alias_of, forms_named, parse_model_name
-    from meshinfer.models.sources.other_stores import find_model
+    from meshinfer.models.catalogue import parse_model_name
+    from meshinfer.models.disk import disk_errors
+    from meshinfer.models.record_files import stamped, write_records
 
     place = home_or_default(home)
-    store = store_of(place)
-    # The name of another program's model must not select a similar one for deletion.
-    stored = [each.model_id for each in store.held()] + list(store.unfinished())
-    found = None if model in stored else find_model(model)
-    if found and alias_of(found.model_id) and forms_named(model):  # the hub's cache may have the other form
-        found = None if parse_model_name(model, stored) in stored else found
-    model = mesh_name(found.model_id if found else model, stored)
+    names, whole = model_to_delete(model, home, api_key)
+    meant = whole or MeantModel(parse_model_name(model))
+    model, (records, frees_weights) = meant.name, names.after_removal(meant)
     update_selected(None, home)  # an agent of an earlier release would leave copies
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)
-    if api and _instances_here(api, api_key, model):
+    if api and frees_weights and _instances_here(api, api_key, meant.model_id):
         raise Refused(
             f"{model} is in use: this node has layers of it in memory",
             do=f"`meshinfer unload {model} --api {api}` first",
         )
     if api:
-        remains = delete(api, api_key, f"/models/{quote(model)}").get("remains", ())
+        answer = delete(api, api_key, f"/models/{quote(model)}")
+        remains, others = answer.get("remains", ()), answer.get("weights_kept_for")
     else:
-        remains = [{"node_name": "this node", "what": what} for what in _delete_without_agent(place, ModelId(model))]
-    err.print(f"Deleted {model}.")
+        is_here = meant.model_id in names.held
+        left = _delete_without_agent(place, meant.model_id) if frees_weights and (is_here or not meant.own) else ()
+        with disk_errors(place):
+            write_records(place, stamped(records, names.records))
+        remains = [{"node_name": "this node", "what": what} for what in left]
+        others = None if frees_weights else names.other_names(meant)
+    err.print(f"Deleted {model}." + (f" Its weights stay for {', '.join(others)}." if others else ""), soft_wrap=True)
     for each in remains:
         err.print(printable(f"Still on {each['node_name']}: {each['what']}."), markup=False, soft_wrap=True)
     if not api and AddressBook(place / FILE_NAME).entries():
-        err.print("Other laptops delete their automatic copies when meshinfer runs here again.", soft_wrap=True)
+        err.print("Other laptops follow when meshinfer runs here again.", soft_wrap=True)
 
 
 def _delete_without_agent(home: Path, model_id: ModelId) -> tuple[str, ...]:

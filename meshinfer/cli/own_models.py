@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from meshinfer.base.decoding import decode_text
+from meshinfer.base.decoding import decode_text, is_misread
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import digest_hex
 from meshinfer.cli.agent_client import delete, open_stream, post_and_wait
 from meshinfer.cli.agent_lookup import meant_model
 from meshinfer.cli.models import get_model, store_of
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelArgument, home_or_default
-from meshinfer.cli.terminal import err, printable
+from meshinfer.cli.terminal import err, printable, warn
 from meshinfer.system.file_names import typed_path
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def create(
     name = own_name(name)
     modelfile, folder = _read(file)
     for note in modelfile.notes:
-        err.print(printable(note), style="yellow", markup=False, soft_wrap=True)
+        warn(note)
     path = _path_in(modelfile, folder)
     url, is_new = provide_agent(api, home, api_key), False
     try:
@@ -98,6 +98,8 @@ def _read(file: str) -> tuple[Modelfile, Path]:
     text = decode_text(content)
     if len(content) > _MAX_FILE_BYTES or "\0" in text or text.startswith("{\\rtf"):
         raise BadInput(f"{called} is not a Modelfile", expected="plain text with a line `FROM MODEL`")
+    if is_misread(content):
+        raise BadInput(f"the encoding of {called} is unknown", do="save it as UTF-8")
     modelfile = parse_modelfile(text, called)
     check_modelfile(modelfile)
     return modelfile, folder

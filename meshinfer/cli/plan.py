@@ -14,11 +14,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    mesh_model,
-    mesh_names,
-)
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_names
 from meshinfer.cli.load import cache_tokens, engine_wishes, is_embedder
 from meshinfer.cli.options import (
     ActivationsOption,

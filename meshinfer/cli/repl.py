@@ -20,12 +20,7 @@ from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.cli.agent_client import given, post
-from meshinfer.cli.agent_lookup import (
-    embedders,
-    mesh_names,
-    own_parameters,
-    usable_context,
-)
+from meshinfer.cli.agent_lookup import embedders, mesh_names, own_parameters, usable_context
 from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import meant_among

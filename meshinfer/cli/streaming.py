@@ -283,6 +283,8 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
             if not isinstance(messages[-1]["content"], str):  # a text to continue cannot have images
                 raise
             page.tell(f"{dials.model} has no chat template: it continues the text instead of answering")
+    if not dials.max_tokens:
+        dials = replace(dials, max_tokens=own_parameters(dials.url, dials.api_key, dials.model).get("num_predict"))
     answer = _stream_answer(dials, "/v1/completions", dials.body_to_continue(messages), page)
     answer.is_continuation = True
     return answer

@@ -11,12 +11,7 @@ import typer
 from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import delete, get
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    mesh_model,
-    mesh_model_ids,
-    mesh_names,
-)
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids, mesh_names
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,

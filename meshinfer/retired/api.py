@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
 from meshinfer.api.generation import usual_context
+from meshinfer.api.model_names import MAX_NAME_CHARACTERS, mesh_name
+from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
@@ -20,3 +25,11 @@ def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings:
     if prompt_tokens < reserved:
         return reserved
     return max((one.placement.context_tokens for one in ours), default=reserved)
+
+
+def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:
+    """`body`, with its `model` replaced by an id if the name can only be resolved against this mesh's models."""
+    name = body.get("model")
+    if not isinstance(name, str) or len(name) > MAX_NAME_CHARACTERS:
+        return body
+    return {**body, "model": mesh_name(name, held())}

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import ollama
 import pytest
 from safetensors.numpy import load_file, save_file
 from tokenizers import Tokenizer, pre_tokenizers
@@ -236,3 +237,24 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     response = chat(mesh, model, *turns)
     assert response["usage"]["prompt_tokens_details"]["cached_tokens"] >= 384
     assert response["choices"] == uncached["choices"]
+
+
+def test_own_models_share_weights_and_are_known_on_both_nodes(mesh: LocalMesh, tmp_path: Path) -> None:
+    model, hello = add(mesh, language_model(tmp_path / "base")), [question(4)]
+    with ollama.Client(mesh.url("beta")) as beta, ollama.Client(mesh.url("alpha")) as alpha:
+        beta.create("clerk", from_=model, system="7" * 50, parameters={"num_predict": 2})
+        beta.copy("clerk", "gpt-4o:mini")
+        assert {"clerk:latest", "gpt-4o:mini"} <= {each.model for each in alpha.list().models}
+        assert "7" * 50 in (alpha.show("gpt-4o:mini").modelfile or "")
+
+        plain = chat(mesh, model, *hello)["usage"]["prompt_tokens"]
+        runners = [[each["pid"] for each in mesh.runners(name)] for name in LAYERS]
+        for client, name in ((alpha, "clerk"), (beta, "gpt-4o:mini"), (alpha, "clerk")):
+            assert (client.chat(name, hello).prompt_eval_count or 0) > plain + 50
+        assert [[each["pid"] for each in mesh.runners(name)] for name in LAYERS] == runners
+        assert [each.model for each in alpha.ps().models] == ["clerk:latest"]
+
+        beta.delete("clerk")
+        assert "clerk:latest" not in {each.model for each in alpha.list().models}
+        with pytest.raises(ollama.ResponseError, match="404"):
+            alpha.show("clerk")

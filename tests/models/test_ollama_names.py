@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshinfer.api.model_names import mesh_name, with_mesh_name
+from meshinfer.api.model_names import mesh_name
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import parse_model_name
@@ -47,7 +47,7 @@ def test_a_name_of_ollama_means_the_model_of_that_family_and_size(name: str, mod
 
 def test_a_model_that_is_here_is_found_in_other_letters():
     for model in HELD:
-        assert parse_model_name(with_mesh_name({"model": model.upper()}, lambda: HELD)["model"]) == model
+        assert parse_model_name(mesh_name(model.upper(), HELD)) == model
 
 
 @pytest.mark.parametrize("name", ["llama", "qwen3:4b", "qwen3:8b", "llama3.2:70b", "", ":latest", "nobody/llama3.2:1b"])

@@ -53,14 +53,7 @@ from meshinfer.api.request_fields import ModelName, node_named, without_nulls
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import as_parameter, validated, what_is
-from meshinfer.base.errors import (
-    DeadlineExceeded,
-    MeshinferError,
-    NoRoom,
-    Refused,
-    UnknownInstance,
-    UnknownModel,
-)
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Refused, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import parse_bytes, parse_rate
 from meshinfer.config import Settings

@@ -40,6 +40,7 @@ from meshinfer.api.response import ProgressLines
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.validation import shown, what_is
+from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import FORMS, alias_of, forms_named, is_alias, parse_model_name, resolve
@@ -160,10 +161,9 @@ class PullingApi(Endpoints):
     @route("DELETE", "/models/{model:path}", answer=DeletedModel)
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others. The response lists what remains."""
-        held = [entry.model_id for entry in self._backend.models()]
-        model_id = parse_model_name(request.path_params["model"], held)
-        remains = await delete_model(self._backend, model_id)
-        return JSONResponse({"model_id": model_id, "deleted": True, **({"remains": remains} if remains else {})})
+        name = request.path_params["model"]
+        meant = await known_model(self._backend, name) or MeantModel(parse_model_name(name))
+        return JSONResponse(await delete_named(self._backend, meant))
 
 
 def model_name(given: Any) -> str:
@@ -269,6 +269,24 @@ def follow_pull(
         notes=notes,
         **form,
     )
+
+
+async def delete_named(backend: Backend, meant: MeantModel) -> DeletedModel:
+    """Delete a model's name, and its weights unless other names need them. Raises as `delete_model`."""
+    names, answer = names_in(backend), DeletedModel(model_id=meant.name, deleted=True)
+    records, frees_weights = names.after_removal(meant)
+    if frees_weights:
+        try:
+            if remains := await delete_model(backend, meant.model_id):
+                answer["remains"] = remains
+        except UnknownModel:  # the weights are gone, or a user has pulled them on another node
+            if not meant.own:
+                raise
+            frees_weights = False
+    if not frees_weights and meant.model_id in names.held:
+        answer["weights_kept_for"] = names.other_names(meant)
+    await backend.registry.put(records)
+    return answer
 
 
 async def delete_model(backend: Backend, model_id: ModelId) -> list[RemainingCopy]:

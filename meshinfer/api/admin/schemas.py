@@ -226,6 +226,7 @@ class DeletedModel(TypedDict):
     model_id: str
     deleted: Literal[True]
     remains: NotRequired[list[RemainingCopy]]
+    weights_kept_for: NotRequired[list[str]]
 
 
 class InvitationAnswer(TypedDict):

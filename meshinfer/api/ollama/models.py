@@ -11,24 +11,18 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.models import (
-    delete_model,
-    follow_pull,
-    form_to_pull,
-    model_name,
-    model_to_pull,
-)
+from meshinfer.api.admin.models import delete_named, follow_pull, form_to_pull, model_name, model_to_pull
 from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_defaults import stored_settings
 from meshinfer.api.model_lookup import look_up, name_keeper, names_in, up_to_date
-from meshinfer.api.model_names import MeantModel, mesh_name, tagged_name
+from meshinfer.api.model_names import MeantModel, tagged_name
 from meshinfer.api.models import facts_in_time, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
-from meshinfer.api.request_fields import model_id_of, positive_limit
+from meshinfer.api.request_fields import positive_limit
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
@@ -175,8 +169,7 @@ class OllamaModelsApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others."""
         name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
-        held = [entry.model_id for entry in self._backend.models()]
-        await delete_model(self._backend, model_id_of(mesh_name(name, held), held))
+        await delete_named(self._backend, await look_up(self._backend, name))
         return Response()
 
     async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:

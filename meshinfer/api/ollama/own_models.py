@@ -13,7 +13,7 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from meshinfer.api.admin.models import delete_model, form_to_pull, model_to_pull
+from meshinfer.api.admin.models import delete_named, form_to_pull, model_to_pull
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter, ollama_body
@@ -143,7 +143,7 @@ class OwnModelsApi(Endpoints):
         await self._backend.registry.put([ModelRecord(OWN, name, model_id, settings=settings)])
         if before and names.is_unlisted(before.model_id) and not names_in(self._backend).own_models(before.model_id):
             with suppress(MeshinferError):  # weights that are in use stay, and are listed again
-                await delete_model(self._backend, before.model_id)
+                await delete_named(self._backend, MeantModel(before.model_id))
 
 
 def _parse(sent: Mapping[str, Any]) -> tuple[_CreateBody, Modelfile]:

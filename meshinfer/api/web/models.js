@@ -9,6 +9,7 @@ import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { can, capabilitiesOf, nodeName, useLive } from "./live.js";
 import { Loaded } from "./loaded.js";
+import { OwnModels } from "./own_models.js";
 import { Problem, useAction } from "./problem.js";
 import { Pull } from "./pulls.js";
 
@@ -20,7 +21,7 @@ export function Models() {
   const held = Object.values(models).sort((one, other) => one.model_id.localeCompare(other.model_id));
   return html`<div class="page">
     <h1>Models</h1>
-    ${deleted?.remains && html`<${Remains} ...${deleted} dismiss=${() => setDeleted(null)} />`}
+    ${(deleted?.remains || deleted?.weights_kept_for) && html`<${Remains} ...${deleted} dismiss=${() => setDeleted(null)} />`}
     ${
       held.length > 0 &&
       html`<${Loaded} />
@@ -29,14 +30,15 @@ export function Models() {
         <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} onDeleted=${setDeleted} />`)}</ul>
       </section>`
     }
+    <${OwnModels} onDeleted=${setDeleted} />
     <${Catalogue} />
   </div>`;
 }
 
-function Remains({ model_id, remains, dismiss }) {
+function Remains({ model_id, remains = [], weights_kept_for: others, dismiss }) {
   const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
   return html`<section class="card" role="status">
-    <p>Deleted ${shortModel(model_id)}.</p>
+    <p>Deleted ${shortModel(model_id)}.${others && ` Its weights stay for ${others.join(", ")}.`}</p>
     ${remains.map((each) => html`<p class="hint">Still on ${each.node_name}: ${withCode(each.what)}.</p>`)}
     <button type="button" class="quiet" onClick=${dismiss}>Dismiss</button>
   </section>`;

@@ -10,7 +10,7 @@ import { Problem, useAction } from "./problem.js";
 
 const THINKING = { "": "model default", true: "on", false: "off", low: "low", medium: "medium", high: "high", max: "max" };
 
-export function OwnModels() {
+export function OwnModels({ onDeleted }) {
   const { own_models: own, models } = useLive();
   const [isOpen, setOpen] = useState(false);
   const ids = Object.keys(models).sort();
@@ -19,12 +19,12 @@ export function OwnModels() {
   return html`<section>
     <h2>Your own models</h2>
     <p class="hint">A name with its own system prompt and parameters, for every laptop and program. It takes no space.</p>
-    <ul class="cards">${Object.keys(own).sort().map((name) => html`<${Own} key=${name} name=${name} weights=${own[name].model_id} />`)}</ul>
+    <ul class="cards">${Object.keys(own).sort().map((name) => html`<${Own} key=${name} name=${name} weights=${own[name].model_id} onDeleted=${onDeleted} />`)}</ul>
     ${isOpen ? html`<div class="card"><${Form} start=${{ from }} onDone=${() => setOpen(false)} /></div>` : from && html`<button type="button" onClick=${() => setOpen(true)}><${Icon} name="plus" />Create a model …</button>`}
   </section>`;
 }
 
-function Own({ name, weights }) {
+function Own({ name, weights, onDeleted }) {
   const { own_models: own, models } = useLive();
   const [edited, setEdited] = useState(null);
   const { run, busy, failure } = useAction();
@@ -34,7 +34,7 @@ function Own({ name, weights }) {
       const [{ system, messages, license }, listed] = await Promise.all([call("POST", "api/show", { model: name }), call("GET", `v1/models/${path}`)]);
       setEdited({ model, from: weights, system, messages, license, parameters: listed.meshinfer.parameters });
     });
-  const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""} on all nodes?`) && run(() => call("DELETE", `models/${path}`));
+  const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""} on all nodes?`) && run(() => call("DELETE", `models/${path}`).then(onDeleted));
   return html`<li class="card own-model">
     <h3>${name}</h3>
     <p class="hint">${models[weights] ? `Uses the weights of ${shortModel(weights)}` : `No node has its weights, ${weights}`}</p>

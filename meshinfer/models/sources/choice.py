@@ -27,7 +27,13 @@ from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub_address import HUB_PREFIXES, is_tagged, repository_of
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
-from meshinfer.models.sources.other_stores import OllamaModel, find_model, ollama_models_in, read_ollama_manifest
+from meshinfer.models.sources.other_stores import (
+    OLLAMA,
+    OllamaModel,
+    find_model,
+    ollama_models_in,
+    read_ollama_manifest,
+)
 from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore, PartialModel
@@ -171,7 +177,9 @@ def is_same_place(one: str, other: str) -> bool:
 def _held(name: str, store: ModelStore) -> Manifest | None:
     """The stored model with exactly this name, alias or name in Ollama."""
     if (own := ollama_id(name)) and ":" in name and (held := store.manifest(own)):
-        return held
+        found = find_model(name)
+        is_namesake = found and found.program == OLLAMA and found.model_id != own and held.origin != str(found.path)
+        return None if is_namesake else held
     with suppress(BadInput):
         return store.manifest(parse_model_name(name, [model.model_id for model in store.held()]))
     return None

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -19,7 +20,7 @@ from urllib.parse import quote
 import msgspec
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
-from meshinfer.base.ids import ModelId, parse_model_id
+from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
 from meshinfer.models.catalogue import forms_named, parse_model_name
 from meshinfer.models.disk import paths_like
 from meshinfer.models.formats.config import read_json
@@ -140,8 +141,12 @@ def newest_snapshot(repository: Path) -> Path | None:
 
 
 def _of_ollama() -> Iterator[FoundModel]:
-    for model in ollama_models():
-        if (model_id := ollama_id(model.name)) and model.layers:  # a model in Ollama's cloud has none
+    models = [model for model in ollama_models() if model.layers]  # a model in Ollama's cloud has none
+    names_per_id = Counter(map(ollama_id, {model.name for model in models}))
+    for model in models:
+        if model_id := ollama_id(model.name):
+            if names_per_id[model_id] > 1:  # `clerk:7b` and `clerk-7b`
+                model_id = ModelId(f"{model_id[:96]}_{digest_hex(model.name.encode(), length_bytes=3)}")
             size_bytes = sum(layer.size_bytes for layer in model.layers)
             yield FoundModel(model.name, model_id, OLLAMA, model.manifest, size_bytes, model.problem)
 

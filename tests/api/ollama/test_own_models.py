@@ -155,3 +155,9 @@ async def test_what_cannot_be_honoured_creates_nothing(server: Server, fields: d
     assert response.is_client_error
     assert said in response.json()["error"]
     assert await listed(server) == [f"{MODEL}:latest"]
+
+
+async def test_text_completions_take_the_parameters_but_no_system_prompt(server: Server):
+    await post(server, "/api/create", model="clerk", system="CLERK", parameters=PARAMETERS, **{"from": MODEL})
+    await post(server, "/v1/completions", model="clerk", prompt="hello")
+    assert (last_prompt(server), server.backend.requests[-1].max_new_tokens) == ("hello", 3)

@@ -23,7 +23,6 @@ def test_an_own_model_from_creation_to_deletion(start_node: Callable[..., Any], 
         expect(page.get_by_label("System prompt")).to_have_value(PROMPT)
         expect(page.get_by_label("Temperature")).to_have_value("0")
         expect(page.get_by_label("Thinking")).to_have_value("false")
-        page.screenshot(path="/tmp/wt/own.png", full_page=True)
 
         page.locator(".own-model").get_by_role("link", name="Chat").click()
         expect(page.locator(".model-choice select")).to_have_value("clerk:v1")

@@ -20,6 +20,7 @@ from huggingface_hub import constants
 from jinja2 import Environment
 from typer.testing import CliRunner
 
+from meshinfer.api.model_defaults import stored_settings
 from meshinfer.base.errors import BadInput, CorruptModel, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
@@ -231,15 +232,16 @@ def test_a_quantisation_in_lm_studio_is_found_by_its_tag(user: Path, store: Mode
 
 def test_a_modelfile_is_applied_or_named(user: Path, store: ModelStore) -> None:
     prompt = 'Be "brief" {{ é }} \\n\n%}'
-    in_ollama(user, system=prompt.encode(), params=b'{"temperature": 0.1, "stop": ["x"]}', projector=b"p")
+    in_ollama(user, system=prompt.encode(), params=b'{"temperature": 0.1, "mirostat": 2}', projector=b"p")
     notes = get(store, "pocket:135m")
     assert "its projector is damaged" in notes
-    assert "pocket:135m: parameter stop" in notes
+    assert "pocket:135m: parameter mirostat" in notes
     template = json.loads((store.path(POCKET) / "tokenizer_config.json").read_text())["chat_template"]
     render = Environment(autoescape=False).from_string(template).render
     assert render(messages=[{"role": "user", "content": "Hi"}]) == f"{prompt}|Hi|"
     assert render(messages=[{"role": "system", "content": "Own"}]) == "Own|"
-    assert json.loads((store.path(POCKET) / "generation_config.json").read_text()) == {"temperature": 0.1}
+    assert json.loads((store.path(POCKET) / "generation_config.json").read_text())["temperature"] == 0.1
+    assert stored_settings(store.path(POCKET)).system == prompt
     in_ollama(user, "tuned/latest", adapter=b"a")
     with pytest.raises(BadInput, match="LoRA adapter in GGUF format"):
         get(store, "tuned")
@@ -470,3 +472,15 @@ def test_a_disk_without_links_and_locks_can_be_used(
     assert weights_of(store, MINE) == b"\0"
     assert [write_atomically(tmp_path / "key", key, replace=False) for key in (b"1", b"2")] == [True, False]
     assert (tmp_path / "key").read_bytes() == b"1"
+
+
+def test_two_names_of_ollama_never_share_an_id(user: Path, store: ModelStore):
+    in_ollama(user, "pocket-135m/latest", model=GGUF + b"\2")
+    get(store, "pocket-135m:latest")
+    in_ollama(user, "pocket/135m", model=GGUF + b"\3", params=b'{"stop": ["x"]}')
+    get(store, "pocket:135m")
+
+    found = find_model("pocket:135m")
+    assert found is not None
+    assert (weights_of(store, POCKET), weights_of(store, found.model_id)) == (b"\2", b"\3")
+    assert stored_settings(store.path(found.model_id)).parameters == {"stop": ["x"]}
