@@ -102,11 +102,14 @@ def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes =
 def refuse_missing_images(dials: Dials, words: Iterable[str]) -> None:
     """Raises BadInput if one of `words` is only the path of an image that does not exist. The model would invent its content."""
     for word in words:
-        is_path = _EXTENSION.fullmatch(word[word.rfind(".") :]) and (
-            re.match(_ROOT, word) or not re.search(r"\s|://", word)
-        )
+        is_path = _has_image_extension(word) and (re.match(_ROOT, word) or not re.search(r"\s|://", word))
         if is_path and not split_paths(word)[1] and takes_images(dials):
             raise BadInput(f"there is no file {word}", do="check its path")
+
+
+def _has_image_extension(name: str) -> bool:
+    stem, dot, extension = name.rpartition(".")
+    return bool(stem and _EXTENSION.fullmatch(dot + extension))
 
 
 def _stands_apart(name: str, text: str) -> bool:
@@ -124,7 +127,7 @@ def _warn_of_unsent(dials: Dials, text: str, files: Sequence[Path], missing: Seq
         for word in words
         if "." in word and not any(each.endswith(word.replace("\\ ", " ")) or word.endswith(each) for each in known)
     ]
-    images = [name for name in names if _EXTENSION.search(name, 1)]
+    images = [name for name in names if _has_image_extension(name.partition("?")[0]) and "*" not in name]
     for name in [*missing, *(images if images and takes_images(dials) else ())][:_MOST_WARNINGS]:
         if name.startswith(("http://", "https://")):
             warn(f"{name} is sent as text. To ask about the image, download it first.")
