@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import base64
 import os
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
@@ -190,14 +191,20 @@ class Node:
         """A normalised vector for each text. Long texts are truncated. The model is downloaded and loaded if necessary."""
         model = provide_model(model, self.url, self.api_key, self._home)
         body = {"model": model, "input": [texts] if isinstance(texts, str) else list(texts)}
-        return post_and_wait(self.url, self.api_key, "/api/embed", body)["embeddings"]
+        return self._post_and_warn("/api/embed", body)["embeddings"]
 
     def rerank(self, model: str, query: str, documents: Sequence[str]) -> list[tuple[int, float]]:
         """The index of each document and its relevance to `query`, from 0 to 1. The most relevant one comes first."""
         model = provide_model(model, self.url, self.api_key, self._home)
         body = {"model": model, "query": query, "documents": list(documents), "return_documents": False}
-        results = post_and_wait(self.url, self.api_key, "/v1/rerank", body)["results"]
+        results = self._post_and_warn("/v1/rerank", body)["results"]
         return [(each["index"], each["relevance_score"]) for each in results]
+
+    def _post_and_warn(self, path: str, body: Any) -> Any:
+        result = post_and_wait(self.url, self.api_key, path, body)
+        for warning in result.get("warnings", ()):
+            warnings.warn(warning, stacklevel=3)
+        return result
 
     def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
         return get(self.url, self.api_key, path, params)

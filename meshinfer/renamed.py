@@ -407,6 +407,8 @@ RENAMED = {
     "serving.sessions:SIGN_SECONDS": "serving.sessions.attempts:KEEP_ALIVE_SECONDS",
     "serving.sessions:SILENCE_SECONDS": "serving.sessions.answering:SILENCE_SECONDS",
     "serving.placement.demand:Use": "retired.sessions:Use",
+    "api.embeddings.job:log": "api.generation:log",
+    "api.images.reader:log": "api.generation:log",
     "serving.sessions:TokenLog": "retired.sessions:TokenLogWithReservation",
     "serving.sessions.token_log:TokenLog": "retired.sessions:TokenLogWithReservation",
     "serving.runner_watch:SLOWEST_REHEARSED_BYTES_PER_SECOND": (
