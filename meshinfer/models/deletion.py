@@ -49,7 +49,10 @@ def delete_here(store: ModelStore, home: Path, model_id: ModelId) -> CopiesRepor
     manifest = readable_manifest(store, model_id)
     linked = _linked_repository(store, manifest) if manifest else ""
     delete_texts(home, model_id)
-    store.remove(model_id)
+    try:
+        store.remove(model_id)
+    finally:  # also completes a deletion that was killed
+        store.update_hub_copies()
     remains = remains_of(store, model_id, manifest) or ((_in_hub_cache(linked),) if linked else ())
     return CopiesReport(deletes=True, remains=remains)
 
@@ -105,8 +108,8 @@ def remains_of(store: ModelStore, model_id: ModelId, deleted: Manifest | None = 
 
 def nothing_to_delete(model_id: ModelId, reports: DeletionReports) -> UnknownModel:
     """The error for a deletion that has found no copy which it may delete."""
-    if places := [f"{name} has {what}" for name, report in reports for what in report.remains]:
-        return UnknownModel(f"meshinfer stores no copy of {model_id} on this node", do=". ".join(places))
+    if places := [f"On {name}: {what}" for name, report in reports for what in report.remains]:
+        return UnknownModel(f"this node has no copy of {model_id} to delete", do=". ".join(places))
     return UnknownModel(f"no model {model_id} is stored", do="`meshinfer models list` shows the stored models")
 
 

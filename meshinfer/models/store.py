@@ -561,7 +561,7 @@ class ModelStore:
             return renewed.info
 
     def remove(self, model_id: ModelId) -> None:
-        """Delete a model, its parts, its unfinished pull, its prefix cache in the home, and our copy in the hub's cache.
+        """Delete a model, its parts, the files of its unfinished pull, and its prefix cache in the home.
 
         The caller ensures that no instance uses it.
 
@@ -583,10 +583,11 @@ class ModelStore:
         self._remove_cache(model_id)
 
     def remove_whole(self, model_id: ModelId) -> None:
-        """Delete a complete model and keep its parts. Raises as `remove`."""
+        """Delete a complete model, also from the hub's cache, and keep its parts. Raises as `remove`."""
         with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._require(model_id)
             self._remove_place(model_id)
+        self.update_hub_copies()
 
     def remove_automatic(self, model_id: ModelId, is_deleted: Callable[[ModelInfo], bool]) -> None:
         """Delete the copies that no user has pulled, of the versions that `is_deleted` accepts. Raises as `remove`."""
@@ -597,6 +598,7 @@ class ModelStore:
             if (unfinished := self.partial(model_id)).is_automatic:
                 unfinished.discard()
             PartStore(self.root).remove(model_id, is_deleted)
+        self.update_hub_copies()
 
     def _remove_cache(self, model_id: ModelId) -> bool:
         """Returns whether there was one."""
@@ -612,7 +614,6 @@ class ModelStore:
             partial.parent.mkdir(exist_ok=True)
             move(place, partial)
             remove_tree(partial)
-        self.update_hub_copies()
 
     # --- internal ---------------------------------------------------------------------------------
 

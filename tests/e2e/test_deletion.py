@@ -79,7 +79,7 @@ def test_a_node_that_was_away_deletes_its_layers_unless_they_were_pulled_again(m
 
 def test_a_copy_that_was_pulled_on_another_node_stays_and_serves(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add(mesh, language_model(tmp_path / "kept"))
-    assert "alpha has the copy that was pulled there" in command(mesh, "beta", "rm", model)
+    assert "On alpha: the copy that was pulled there" in command(mesh, "beta", "rm", model)
     command(mesh, "beta", "pull", model)
     assert "Still on beta: the copy that was pulled there" in command(mesh, "alpha", "rm", model)
     split(mesh, model)

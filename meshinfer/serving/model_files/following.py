@@ -24,7 +24,7 @@ from meshinfer.base.errors import FileInUse, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import next_tick
-from meshinfer.models.deletion import has_own_models, readable_manifest
+from meshinfer.models.deletion import delete_here, has_own_models, readable_manifest
 from meshinfer.models.manifest import FollowedSource, Manifest
 from meshinfer.models.pull_process import follow_in_process
 from meshinfer.models.sources.followed import source_now
@@ -194,7 +194,7 @@ class FollowedModels:
     async def _remove(self, model_id: ModelId) -> None:
         await self._free(model_id)
         if self._followers(model_id).keys() - {self._node.node_id}:  # their programs still have it
-            await trio.to_thread.run_sync(self._store.remove, model_id)
+            await trio.to_thread.run_sync(delete_here, self._store, self._node.settings.home, model_id)
             return
         reports = await self._deletions.delete(model_id)
         if self._serving.cache and not any(report.keeps_model for _, report in reports):
