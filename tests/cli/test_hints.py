@@ -69,6 +69,7 @@ def test_commands_in_errors_get_the_home_option(
     agent.says("/topology/losses", {"losses": {}})
     agent.says("/node_id", "12D3KooWAAAAAAAAanna")
     agent.says("/v1/chat/completions", {"error": {"message": "see `meshinfer status`.", "code": "peer_lost"}}, 503)
+    agent.says("/models/tiny", {"error": {"message": "see `meshinfer models list`.", "code": "model_not_found"}}, 404)
     with one_agent(tmp_path):
         note_api(tmp_path, agent.url)
         result = CliRunner().invoke(app, [*arguments, "--home", str(tmp_path)], env={"MESHINFER_API": ""})
