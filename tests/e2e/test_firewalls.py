@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import httpx
+import ollama
 import pytest
 import trio
 
@@ -172,3 +173,24 @@ def test_a_non_member_gets_no_relay_and_causes_no_dial(room: Room, tmp_path: Pat
 
     room.machines.call("zoe", partial(trio.run, try_with_another_code))
     assert "counter packets 0 " in room.machines.run("anna", "nft", "list table inet dials")
+
+
+@pytest.mark.slow
+def test_own_models_pass_a_firewall_and_a_gap(room: Room) -> None:
+    start(room, "anna", "open", has_files=False)
+    start(room, "ben", "drop")
+    room.wait_settled()
+    anna, ben = (ollama.Client(room.agents[name].url) for name in ("anna", "ben"))
+
+    def own(client: ollama.Client) -> set[str | None]:
+        return {each.model for each in client.list().models} - {f"{MODEL}:latest"}
+
+    with anna, ben:
+        anna.copy(MODEL, "old")
+        wait_for("ben knows it", SETTLE_SECONDS, lambda: own(ben) == {"old:latest"})
+        room.machines.switch_off("ben")
+        anna.delete("old")
+        ben.create("new", from_=MODEL, system="Be brief. " * 10_000)
+        room.machines.switch_on("ben")
+        wait_for("they agree", 2 * SETTLE_SECONDS, lambda: own(anna) == own(ben) == {"new:latest"})
+        assert anna.show("new").modelfile == ben.show("new").modelfile
