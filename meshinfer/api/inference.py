@@ -27,7 +27,7 @@ from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import given_parameters
-from meshinfer.api.model_lookup import known_model, taken, up_to_date
+from meshinfer.api.model_lookup import known_model, names_in, taken, up_to_date
 from meshinfer.api.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
@@ -101,6 +101,8 @@ class InferenceApi:
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects it
             meant = await known_model(self._backend, name)
+            if adapt is not adapt_bench:  # it measures weights, whatever their names
+                names_in(self._backend).require_usable(name, meant)
             body = {**given, "model": _for_adapter(name, meant)} if meant else given
             request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
             facts = RequestFacts(request_id, int(time.time()), as_delta, name, name if meant and meant.own else "")

@@ -49,9 +49,16 @@ async def look_up(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> 
     return await known_model(backend, name, more) or MeantModel(model_id_of(name))
 
 
+async def usable_model(backend: Backend, name: str) -> MeantModel:
+    """As `look_up`, and raises UnknownModel for a model whose name or weights were deleted."""
+    meant = await known_model(backend, name)
+    names_in(backend).require_usable(name, meant)
+    return meant or MeantModel(model_id_of(name))
+
+
 async def model_to_run(backend: Backend, name: str) -> MeantModel:
-    """As `look_up`. A model that only another program holds is stored, without a download, which raises as a pull does."""
-    return await taken(backend, await look_up(backend, name))
+    """As `usable_model`. A model that only another program holds is stored, without a download, which raises as a pull does."""
+    return await taken(backend, await usable_model(backend, name))
 
 
 async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:

@@ -45,6 +45,8 @@ class MeantModel:
     own: ModelRecord | None = None
     found: FoundModel | None = None
     """Set if only another program holds the weights."""
+    pulled_as: str = ""
+    """The name, if the weights were pulled under it and under another one besides their id."""
 
     @property
     def name(self) -> str:
@@ -77,9 +79,9 @@ class ModelNames:
             return MeantModel(ModelId(own.model_id), own)
         with suppress(BadInput):
             if not _OLLAMA_TAG.fullmatch(plain) and (model_id := parse_model_name(plain, self.held)) in self.held:
-                return self._with_id(model_id)
+                return self._with_id(model_id, plain)
         pulled = self._live(PULLED, plain)
-        return self._with_id(pulled.model_id) if pulled and pulled.model_id in self.held else None
+        return self._with_id(pulled.model_id, plain) if pulled and pulled.model_id in self.held else None
 
     def resolve(self, name: str, found: FoundModel | None = None) -> MeantModel | None:
         """All rules. `found` is the result of `find_model(name)`.
@@ -104,6 +106,19 @@ class ModelNames:
     def is_unlisted(self, model_id: str) -> bool:
         """Whether the model was deleted, and its weights stay only for own models."""
         return bool(self._live(UNLISTED, model_id) and self.own_models(model_id))
+
+    def require_usable(self, name: str, meant: MeantModel | None) -> None:
+        """Raises UnknownModel if the records explain why a request for this name cannot be served."""
+        if meant is None:
+            stem = plain_name(name).casefold().partition(":")[0]
+            if tags := [each.key for each in self.own_models() if each.key.casefold().partition(":")[0] == stem]:
+                raise UnknownModel(f"no model is called {name[:256]!r}", expected=" or ".join(tags[:NAMED_MODELS]))
+        elif meant.own and meant.model_id not in self.held:
+            do = f"start the laptop that has them, or run `meshinfer pull {meant.name}`"
+            raise UnknownModel(f"no node has the weights of {meant.name}, {meant.model_id}", do=do)
+        elif not meant.own and self.is_unlisted(meant.model_id):
+            others = " or ".join([*self.listed(meant.model_id)][:NAMED_MODELS])
+            raise UnknownModel(f"{name} was deleted", do=f"use {others}, or run `meshinfer pull {name}`")
 
     def listed(self, model_id: ModelId) -> dict[str, MeantModel]:
         """The names of these weights in lists: as they were pulled, or else their id; then those of own models."""
@@ -134,6 +149,8 @@ class ModelNames:
     def after_removal(self, meant: MeantModel) -> tuple[list[ModelRecord], bool]:
         """The records to add when a model is deleted, and whether its weights go too: they do with their last name."""
         model_id, own = meant.model_id, meant.own
+        if meant.pulled_as:
+            return [ModelRecord(PULLED, meant.pulled_as)], False
         records = [ModelRecord(OWN, own.key)] if own else []
         if own and not self._live(UNLISTED, model_id):
             names = [each.key for each in self._all(PULLED, model_id)] or [model_id]
@@ -158,10 +175,13 @@ class ModelNames:
             return None
         return model_id if model_id in self.held else None
 
-    def _with_id(self, model_id: str) -> MeantModel:
+    def _with_id(self, model_id: str, plain: str = "") -> MeantModel:
         """An own model that has the id of its weights as its name gives its settings to all their names."""
         own = self._live(OWN, model_id)
-        return MeantModel(ModelId(model_id), own if own and own.model_id == model_id else None)
+        if own and own.model_id == model_id:
+            return MeantModel(ModelId(model_id), own)
+        names = {each.key.casefold(): each.key for each in self._all(PULLED, model_id) if each.key != model_id}
+        return MeantModel(ModelId(model_id), pulled_as=names.get(plain.casefold(), "") if len(names) > 1 else "")
 
     def _live(self, kind: str, key: str) -> ModelRecord | None:
         record = self._by_slot.get(ModelRecord(kind, key).slot)

@@ -16,7 +16,7 @@ from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnsw
 from meshinfer.api.backend import Backend, ModelEntry, nameable_models
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.model_defaults import stored_settings
-from meshinfer.api.model_lookup import look_up, names_in
+from meshinfer.api.model_lookup import names_in, usable_model
 from meshinfer.api.model_names import ModelNames
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
@@ -83,7 +83,7 @@ class ModelsApi(Endpoints):
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
         name = request.path_params["model_id"]
-        meant, held = await look_up(self._backend, name), self._backend.models()
+        meant, held = await usable_model(self._backend, name), self._backend.models()
         entry = next((each for each in held if each.model_id == meant.model_id), None)
         if entry is None:
             raise not_in_mesh(meant.model_id, (each.model_id for each in held))

@@ -17,7 +17,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.model_defaults import given_parameters, stored_settings, with_defaults
-from meshinfer.api.model_lookup import look_up, up_to_date
+from meshinfer.api.model_lookup import up_to_date, usable_model
 from meshinfer.api.model_names import MeantModel
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.openai.chat import parse_chat, to_ask
@@ -113,7 +113,9 @@ class TokenisingApi(Endpoints):
     async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, MeantModel, TextSide]:
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await trio.to_thread.run_sync(_parse, given, kind)
-        meant = await up_to_date(self._backend, await look_up(self._backend, body.model or await self._only_model()))
+        meant = await up_to_date(
+            self._backend, await usable_model(self._backend, body.model or await self._only_model())
+        )
         return body, meant, await self._library.get(await self._backend.text_directory(meant.model_id))
 
     async def _only_model(self) -> ModelId:

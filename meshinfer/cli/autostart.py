@@ -114,7 +114,8 @@ def provide_model(
             raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
         return pull_by_agent(url, api_key, {"model": what, "listed_as": _whole_or_alias(name, what)})
 
-    if (model := what if meant else found.get(what, what)) not in names.held:
+    model = what if meant else found.get(what, what)
+    if model not in names.held or (names.is_unlisted(model) and not (meant and meant.own)):
         if not meant and (alias := open_alias(name, what)):
             return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own)
         model = pull(what)

@@ -266,7 +266,7 @@ def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
 
     names, whole = model_to_delete(name, home, api_key)
     meant = whole or meant_among(name, names)
-    model = meant.name
+    model = meant.pulled_as or meant.name
     if yes or whole or meant.model_id not in names.held:
         return model
     if not is_terminal(sys.stdin):

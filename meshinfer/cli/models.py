@@ -215,6 +215,8 @@ def pull_model(
     update_selected(None, home)
     place, meant = home_or_default(home), model_to_pull(what, home, api_key)
     typed, names = as_id or what, home_names(home, api_key, [each.model_id for each in store_of(home).held()])
+    if as_id and (taken := names.exact(as_id)) and taken.own and taken.model_id != as_id:
+        raise Refused(f"{as_id} is the name of an own model", do=f"choose another, or run `meshinfer rm {as_id}` first")
 
     def pull_one(what: str) -> None:
         if spread:
@@ -456,7 +458,7 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
     place = home_or_default(home)
     names, whole = model_to_delete(model, home, api_key)
     meant = whole or MeantModel(parse_model_name(model))
-    model, (records, frees_weights) = meant.name, names.after_removal(meant)
+    model, (records, frees_weights) = meant.pulled_as or meant.name, names.after_removal(meant)
     update_selected(None, home)  # an agent of an earlier release would leave copies
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)

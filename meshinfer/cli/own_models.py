@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import platform
+import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from meshinfer.base.decoding import decode_text, is_misread
-from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.base.ids import digest_hex
 from meshinfer.cli.agent_client import delete, open_stream, post_and_wait
-from meshinfer.cli.agent_lookup import meant_model
+from meshinfer.cli.agent_lookup import meant_model, mesh_names
 from meshinfer.cli.models import get_model, store_of
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelArgument, home_or_default
 from meshinfer.cli.terminal import err, printable, warn
@@ -52,6 +53,8 @@ def create(
     try:
         if path and is_home_agent(url, home) and not blob_digest(path):
             base, is_new = _store(path, home_or_default(home), api_key)
+        elif not path and (known := mesh_names(url, api_key).exact(modelfile.base)):  # also unlisted weights
+            base = known.name
         else:
             base = provide_model(str(path or modelfile.base), url, api_key, home)
     except (BadInput, UnknownModel) as error:
@@ -124,11 +127,17 @@ def _path_in(modelfile: Modelfile, folder: Path) -> Path | None:
 
 
 def _store(path: Path, home: Path, api_key: str) -> tuple[str, bool]:
-    """The id of the model at `path`, and whether it is new. Many are called `model.gguf`, so a new id has a hash."""
+    """The id of the model at `path`, and whether it is new. A changed file gets a new id: other names may need the old one."""
     from meshinfer.models.ollama_names import id_part
-    from meshinfer.models.sources.choice import is_same_place
+    from meshinfer.models.progress import ProgressObserver
+    from meshinfer.models.sources.choice import ChangingSource, is_same_place, locate, source_at
 
-    stored = [each.info.card.model_id for each in store_of(home).manifests() if is_same_place(each.origin, str(path))]
-    place = digest_hex(platform.node().encode(), bytes(path.resolve()), length_bytes=3)
-    model_id = stored[0] if stored else id_part(f"{path.resolve().name.removesuffix('.gguf')[:64]}-{place}")
+    store, stem = store_of(home), id_part(path.resolve().name.removesuffix(".gguf")[:64]) or "model"
+    some_id, origin = locate(str(path), store, stem, local=True)
+    source, state = source_at(some_id, origin), ""
+    with suppress(MeshinferError, OSError):  # the pull reports it
+        state = source.fingerprint(ProgressObserver(), None) if isinstance(source, ChangingSource) else ""
+    same = (each for each in store.manifests() if is_same_place(each.origin, origin) and each.provenance.state == state)
+    stored = [each.info.card.model_id for each in same]
+    model_id = stored[0] if stored else f"{stem}-{digest_hex(os.fsencode(origin + state), length_bytes=3)}"
     return get_model(str(path), home, api_key, as_id=model_id).card.model_id, not stored

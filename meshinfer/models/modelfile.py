@@ -74,8 +74,10 @@ _QUOTED = {
     "triple": re.compile(rf'\s*["“”]{{3}}(.*?)["“”]{{3}}{_LINE_END}', re.DOTALL | re.MULTILINE),
     "single": re.compile(rf'"([^"\n]*\n.*?|[^\n]*?)"{_LINE_END}', re.DOTALL | re.MULTILINE),
 }
+_SWALLOWED = re.compile(r'\n *((parameter|message) +\w+|system|template|license) +("+[^"\n]*)?\Z', re.IGNORECASE)
+"""The end of a value whose closing quotes belong to a later instruction."""
 _ESCAPED = "# JSON"
-"""After a quoted value: it has JSON's escapes. Only a text with a line that ends in three quotes needs that."""
+"""After a quoted value: it has JSON's escapes. Only a text that three quotes cannot hold needs that."""
 _JSON = re.compile(rf'(".*") {_ESCAPED}$', re.MULTILINE)
 
 
@@ -160,7 +162,7 @@ def _quoted(text: str) -> str:
     if not re.search(r'["“”\r\n]', text):
         return f'"{text}"'
     read = _QUOTED["triple"].match(quoted := f'"""{text}"""')
-    is_exact = read and read[1] == text and "\r" not in text and _ESCAPED not in text
+    is_exact = read and read[1] == text and "\r" not in text and _ESCAPED not in text and not _SWALLOWED.search(text)
     return quoted if is_exact else f"{json.dumps(text)} {_ESCAPED}"
 
 
@@ -180,7 +182,8 @@ def _value_at(text: str, at: int, place: str, *, has_comment: bool) -> tuple[str
         with suppress(ValueError):
             return json.loads(escaped[1]), escaped.end()
     is_triple = bool(_TRIPLE.match(text, at))
-    if quoted := _QUOTED["triple" if is_triple else "single"].match(text, at):
+    quoted = _QUOTED["triple" if is_triple else "single"].match(text, at)
+    if quoted and not _SWALLOWED.search(quoted[1]):
         return quoted[1], quoted.end()
     end = len(text) if (found := text.find("\n", at)) < 0 else found
     rest = text[at:end]

@@ -119,3 +119,29 @@ def test_ollamas_model_is_stored_only_to_run_and_follows_ollama(mesh: LocalMesh,
     wait_until(
         lambda: copies(mesh, "alpha", "clerk") == copies(mesh, "beta", "clerk") == [], SETTLE_SECONDS, "no copies"
     )
+
+
+def test_a_model_from_a_changed_folder_leaves_the_earlier_weights(mesh: LocalMesh, tmp_path: Path) -> None:
+    (tmp_path / "Modelfile").write_text("FROM ./retrained")
+    for name, family in (("tune:v1", "llama"), ("tune:v2", "qwen3")):
+        language_model(tmp_path / "retrained", family)
+        assert f"Created {name}" in command(mesh, "alpha", "create", name, "-f", str(tmp_path))
+    assert len(copies(mesh, "alpha", "retrained")) == 2
+    assert "retrained" not in command(mesh, "beta", "list")
+    command(mesh, "alpha", "rm", "tune:v1")
+    assert len(copies(mesh, "alpha", "retrained")) == 1
+    assert "Still on alpha" in command(mesh, "beta", "rm", "tune:v2")
+
+
+def test_a_deletion_spares_what_a_name_from_the_other_side_needs(mesh: LocalMesh, tmp_path: Path) -> None:
+    for model in ("needed", "unneeded"):
+        split(mesh, add(mesh, language_model(tmp_path / model)))
+    mesh.delete_all("alpha")
+    end(mesh.agents["alpha"].process)
+    command(mesh, "beta", "cp", "needed", "mine")
+    command(mesh, "alpha", "rm", "needed", "unneeded")
+    start(mesh, "alpha")
+    wait_until(lambda: not copies(mesh, "beta", "unneeded"), SETTLE_SECONDS, "beta follows")
+    assert copies(mesh, "beta", "needed")
+    command(mesh, "beta", "rm", "mine")
+    wait_until(lambda: not copies(mesh, "beta", "needed"), SETTLE_SECONDS, "the layers go with their last name")

@@ -44,7 +44,9 @@ def test_a_prompt_stays_text(written: str, meant: str):
 
 
 @given(
-    st.lists(st.sampled_from(['"', '"""', "“", "\n", "\r", " ", "#", " # JSON", "\\", "é"]), min_size=1).map("".join)
+    st.lists(
+        st.sampled_from(['"', '"""', "“", "\n", "\r", " ", "#", " # JSON", "\nSYSTEM ", "\\", "é"]), min_size=1
+    ).map("".join)
 )
 def test_what_is_shown_reads_back(text: str):
     parameters = {"stop": [text], "think": "low", "ignore_eos": True, "logit_bias": {"7": -1.0}, "top_k": 3}
@@ -70,6 +72,8 @@ def test_unused_instructions_are_named_with_their_lines():
         ("PARAMETER temperature nan", "expected a number"),
         ("MESSAGE robot hi", "no role 'robot'"),
         ('SYSTEM """hi', "not closed"),
+        ('SYSTEM "hi\nPARAMETER stop "x"', "not closed"),
+        ('SYSTEM """hi\nLICENSE """\nMIT"""', "not closed"),
     ],
 )
 def test_errors_name_their_line(line: str, said: str):

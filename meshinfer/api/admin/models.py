@@ -108,6 +108,8 @@ class PullingApi(Endpoints):
         listed_as = body.get("listed_as") or ("" if name == model_id else name)  # the page copies models by their ids
         if not isinstance(listed_as, str):
             raise BadParameter("listed_as", what_is("listed_as", listed_as), expected="a name")
+        if not listed_as and (meant := await known_model(self._backend, name)) and meant.found:
+            listed_as = meant.found.name
         keep_name = name_keeper(self._backend, listed_as)
         if background:
             pull = self._backend.pulls.begin(model_id, in_background=True, spread=spread, chosen=chosen)
@@ -273,7 +275,7 @@ def follow_pull(
 
 async def delete_named(backend: Backend, meant: MeantModel) -> DeletedModel:
     """Delete a model's name, and its weights unless other names need them. Raises as `delete_model`."""
-    names, answer = names_in(backend), DeletedModel(model_id=meant.name, deleted=True)
+    names, answer = names_in(backend), DeletedModel(model_id=meant.pulled_as or meant.name, deleted=True)
     records, frees_weights = names.after_removal(meant)
     if frees_weights:
         try:
@@ -282,8 +284,10 @@ async def delete_named(backend: Backend, meant: MeantModel) -> DeletedModel:
         except UnknownModel:  # the weights are gone, or a user has pulled them on another node
             if not meant.own:
                 raise
-            frees_weights = False
-    if not frees_weights and meant.model_id in names.held:
+            what = f"its weights; `meshinfer rm {meant.model_id}` there deletes them"
+            nodes = (node for each in backend.models() if each.model_id == meant.model_id for node in each.node_ids)
+            answer["remains"] = [{"node_name": backend.topology().by_id[node].name, "what": what} for node in nodes]
+    elif meant.model_id in names.held:
         answer["weights_kept_for"] = names.other_names(meant)
     await backend.registry.put(records)
     return answer

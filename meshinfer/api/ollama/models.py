@@ -17,7 +17,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_defaults import stored_settings
-from meshinfer.api.model_lookup import look_up, name_keeper, names_in, up_to_date
+from meshinfer.api.model_lookup import look_up, name_keeper, names_in, up_to_date, usable_model
 from meshinfer.api.model_names import MeantModel, tagged_name
 from meshinfer.api.models import facts_in_time, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
@@ -124,13 +124,11 @@ class OllamaModelsApi(Endpoints):
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
-        meant = await up_to_date(self._backend, await look_up(self._backend, _name_in(body)))
+        meant = await up_to_date(self._backend, await usable_model(self._backend, _name_in(body)))
         model_id, names = meant.model_id, names_in(self._backend)
-        held = [
-            entry.model_id for entry in self._backend.models() if meant.own or not names.is_unlisted(entry.model_id)
-        ]
+        held = [entry.model_id for entry in self._backend.models()]
         if model_id not in held and not meant.found:
-            raise not_in_mesh(model_id, held)
+            raise not_in_mesh(model_id, (ModelId(name) for each in held for name in names.listed(each)))
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
         template, tools = await trio.to_thread.run_sync(chat_templates, directory)

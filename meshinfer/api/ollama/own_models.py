@@ -92,7 +92,11 @@ class OwnModelsApi(Endpoints):
             known = await known_model(self._backend, wanted.base)
             base = await (taken(self._backend, known) if known else self._pulled(wanted.base, pulls))
             await self._check_template(body.template, base.model_id)
-            await self._define(name, base.model_id, wanted.settings.over(base.settings))
+            # No other name has the plain weights then, so inherited settings could never be removed.
+            is_reset = name.casefold() == base.name.casefold() == base.model_id.casefold()
+            await self._define(
+                name, base.model_id, wanted.settings if is_reset else wanted.settings.over(base.settings)
+            )
 
         return ProgressLines(
             job,
@@ -110,7 +114,7 @@ class OwnModelsApi(Endpoints):
         body = validated(_CopyBody, await read_json_object(request, _MAX_BODY_BYTES))
         name, source = own_name(body.destination), await model_to_run(self._backend, body.source)
         names = names_in(self._backend)
-        if not source.own and source.model_id not in names.held:
+        if source.model_id not in names.held:
             raise not_in_mesh(source.model_id, names.held)
         if name.casefold() != source.name.casefold():
             await self._define(name, source.model_id, source.settings)

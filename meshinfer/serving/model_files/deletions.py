@@ -5,6 +5,7 @@ others, to report to the user what remains.
 
 Each node applies a tombstone once, and records that in its home: a node that keeps the model may hand out new copies
 afterwards. Versions that were pulled after the tombstone stay. Copies that are in use are deleted when they are idle.
+A late tombstone also waits for the deletion of own models that its node did not know.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ class ModelDeletions:
         while True:
             self._planner.node_waits.absences().deletions = tombstones = self._registry.deletions
             pending = [each for each in tombstones.items() if not self._is_applied(*each)]
+            pending = [each for each in pending if not deletion.has_own_models(each[0], self._registry.records)]
             tried_at = {each: tried_at.get(each, -math.inf) for each in pending}
             for each in pending:
                 if trio.current_time() >= tried_at[each] + RETRY_SECONDS:

@@ -117,6 +117,8 @@ async def test_a_model_inherits_and_then_stands_alone(server: Server):
 async def test_weights_go_with_their_last_name(server: Server):
     await ask(server, lambda client: (client.copy(MODEL, "gpt-4o"), client.delete(MODEL)))
     assert await listed(server) == ["gpt-4o:latest"]
+    refused = await server.http("POST", "/api/chat", json={"model": MODEL, "messages": HELLO})
+    assert (refused.status_code, "gpt-4o" in refused.text) == (404, True)
     assert server.backend.node_id in server.backend.models()[0].node_ids
     await ask(server, lambda client: client.delete("gpt-4o"))
     assert all(server.backend.node_id not in entry.node_ids for entry in server.backend.models())
@@ -161,3 +163,18 @@ async def test_text_completions_take_the_parameters_but_no_system_prompt(server:
     await post(server, "/api/create", model="clerk", system="CLERK", parameters=PARAMETERS, **{"from": MODEL})
     await post(server, "/v1/completions", model="clerk", prompt="hello")
     assert (last_prompt(server), server.backend.requests[-1].max_new_tokens) == ("hello", 3)
+
+
+async def test_settings_under_the_id_of_the_weights_can_be_reset(server: Server):
+    for system in ("PIRATE", ""):
+        await post(server, "/api/create", model=MODEL, system=system, **{"from": MODEL})
+        assert (await post(server, "/api/show", model="tiny")).get("system", "") == system
+
+
+async def test_deleting_one_of_two_pulled_names_keeps_the_other(server: Server):
+    await ask(
+        server, lambda client: (client.pull("all-minilm"), client.pull("all-minilm:v2"), client.delete("all-minilm"))
+    )
+    assert await listed(server) == [f"{MODEL}:latest", "all-minilm:v2"]
+    await ask(server, lambda client: client.delete("all-minilm:v2"))
+    assert await listed(server) == [f"{MODEL}:latest"]
