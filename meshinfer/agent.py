@@ -429,6 +429,7 @@ def _make_serving(
         model_cards=cards,
         model_path=files.path,
         hub_models=HubModels(transport, mesh.call, mesh.topology, store.root, _describe_on_hub),
+        describe_found=files.describe_found,
         layers_path=files.layers_path,
         start_runner=RunnerProcess.start,
         open_channel=open_channel,

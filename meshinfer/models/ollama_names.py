@@ -39,6 +39,10 @@ def ollama_id(name: str) -> ModelId | None:
     return ModelId(f"ollama/{id_part(name)}") if _OLLAMA_NAME.fullmatch(name) else None
 
 
+def is_of_ollama(model_id: str) -> bool:
+    return model_id.startswith("ollama/")
+
+
 def id_part(text: str) -> str:
     """`text` with only the characters that the owner or the name in an id can have."""
     return re.sub(r"\.{2,}", ".", re.sub(r"[^A-Za-z0-9._]+", "-", text)).strip("-._")[:96].rstrip("-.")

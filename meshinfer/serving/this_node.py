@@ -15,6 +15,8 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.models.forms import pinned_in
+from meshinfer.models.found_descriptions import FoundDescription
+from meshinfer.models.ollama_names import is_of_ollama
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.serving.instances import Instance, UnseenNodes, instances
@@ -117,6 +119,8 @@ class ThisNode:
     """`Mesh.with_route`."""
     was_away: Callable[[NodeId], bool] = lambda _node: False
     """`Mesh.was_away`."""
+    describe_found: Callable[[ModelId], Awaitable[FoundDescription | None]] | None = None
+    """`ModelFiles.describe_found`."""
 
     async def seat_path(
         self,
@@ -151,7 +155,7 @@ class ThisNode:
         return self.blocked_paths.blocked(trio.current_time()) & {leads[0].node_id, leads[-1].node_id}
 
     async def card_for_plan(self, model_id: ModelId) -> tuple[ModelCard, FoundOnHub | None]:
-        """The card of a model that a node has, or else one of the hub, with where it was found.
+        """The card of a model that a node or this machine's Ollama has, or else one of the hub, with where it was found.
 
         Raises:
             UnknownModel: neither exists. BadInput, CorruptModel: it can be pulled, but cannot run.
@@ -160,6 +164,8 @@ class ThisNode:
         try:
             return (await self.model_cards.get(model_id)).card, None
         except UnknownModel as unknown:
+            if self.describe_found and is_of_ollama(model_id) and (described := await self.describe_found(model_id)):
+                return described.card, None
             if self.hub_models is None or "/" not in model_id:
                 raise
             try:

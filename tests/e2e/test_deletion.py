@@ -107,6 +107,7 @@ def test_ollamas_model_is_stored_only_to_run_and_follows_ollama(mesh: LocalMesh,
     assert post("alpha", "/tokenize", content="Hello").json()["count"] == 1
     assert post("alpha", "/api/generate", keep_alive=0).is_success
     counted = post("alpha", "/v1/messages/count_tokens", messages=[question(5)]).json()["input_tokens"]
+    assert "tokens/s" in command(mesh, "alpha", "plan", "clerk")
     assert not copies(mesh, "alpha", "clerk")
     assert ask("alpha").json()["usage"]["prompt_tokens"] == counted
     for repeats, name in ((2, "beta"), (3, "alpha")):

@@ -118,12 +118,11 @@ def test_requests_between_two_polls_keep_a_model_loaded(tokens: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         await place(cluster, node, node, ONE_PLACE)
-        (placed,) = node.instances()
         for number in range(8):
             await sleep_to_tick(LOOK_SECONDS)
             await trio.sleep(2.1)
+            assert node.instances(), "the next request would load it again"
             await cluster.ask(node, cluster.request((number,), tokens=tokens, workload=ONE_PLACE))
-            assert [each.instance_id for each in node.instances()] == [placed.instance_id]
         await trio.sleep(12)
         assert node.instances() == ()
 

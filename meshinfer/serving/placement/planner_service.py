@@ -40,6 +40,7 @@ from meshinfer.base.errors import NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
+from meshinfer.models.ollama_names import is_of_ollama
 from meshinfer.planning.downloads import as_if_everywhere, fetches_in
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview
@@ -141,10 +142,11 @@ class PlannerService:
         own = (running,) if running else self.replaceable(model_id) if replaces else ()
         for instance in (*own, *evicted):
             topology = with_memory_of(topology, instance.instance_id)
+        is_in_ollama = is_of_ollama(model_id) and not self._this_node.model_cards.holders(model_id)
         comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
-        held = as_if_everywhere(topology, card) if comes_from_hub else topology
+        held = as_if_everywhere(topology, card) if comes_from_hub or is_in_ollama else topology
         preview = await self._candidates.preview(held, card, workload, constraints, running, topology)
-        puller = on_hub.node_id if on_hub else None
+        puller = on_hub.node_id if on_hub else self._this_node.node_id if is_in_ollama else None
 
         def with_fetches() -> tuple[Plan, ...]:
             of = fetches_in(card, topology, puller)
