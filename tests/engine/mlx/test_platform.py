@@ -114,6 +114,20 @@ def test_processes_that_start_together_build_once(kernels: Path, compiler: Path)
 
 @linux
 @has_library
+def test_another_environment_compiles_nothing(
+    kernels: Path, compiler: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, best = write_compiler(compiler, f"cp '{REAL_LIBRARY}' \"$to\""), targets()[0]
+    build_library()
+    calls.unlink()
+    other = Target(best.level, tmp_path / "mlx")
+    monkeypatch.setattr(build, "targets", lambda: [other])
+    assert build_library() == other.path != best.path
+    assert not calls.exists()
+
+
+@linux
+@has_library
 def test_a_library_that_crashes_gives_way_to_the_next_level(kernels: Path, compiler: Path, tmp_path: Path) -> None:
     best, *others = targets()
     real_compiler = shutil.which("g++", path=os.defpath)

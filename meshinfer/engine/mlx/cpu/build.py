@@ -90,6 +90,11 @@ class Target:
         """Where our wheel has the library, if it has one."""
         return HERE / self._name()
 
+    @property
+    def shared(self) -> Path:
+        """Where a checked library stays for this machine's other environments, which saves each minutes of compiling."""
+        return cache_directory() / "shared-kernels" / self._name()
+
     def _name(self, *places: str) -> str:
         parts = [_sources_digest(), *FLAGS, MLX_DIRECTORY.decode(), self.level, metadata.version("mlx"), *places]
         return f"{self.level}-{hashlib.sha256('|'.join(parts).encode()).hexdigest()[:16]}.so"
@@ -161,13 +166,14 @@ def _build_first_that_works(possible: list[Target], tell: Callable[[str], None])
     compiler = shutil.which("g++")
     failure = ""
     for target in possible:
-        if not compiler and not target.compiled.exists():
+        compiled = next(filter(Path.exists, (target.compiled, target.shared)), None)
+        if not compiler and not compiled:
             continue
         with tempfile.TemporaryDirectory(dir=target.path.parent) as scratch:
             output = Path(scratch, target.path.name)
-            if target.compiled.exists():
+            if compiled:
                 tell(f"checking CPU kernels for {target.level}, once")
-                shutil.copyfile(target.compiled, output)
+                shutil.copyfile(compiled, output)
             elif compiler:
                 tell(f"building CPU kernels for {target.level}, once")
                 try:
@@ -176,11 +182,15 @@ def _build_first_that_works(possible: list[Target], tell: Callable[[str], None])
                     if target.level not in EXTENSION_OPTIONS:
                         raise
                     continue  # assemblers from before 2021 do not know all of these instructions
+            portable = Path(shutil.copyfile(output, Path(scratch, "portable")))
             _set_mlx_directory(output, target.mlx / "lib")
             failure = _check(output)
             if not failure:
+                target.shared.parent.mkdir(exist_ok=True)
+                portable.replace(target.shared)
                 output.replace(target.path)
                 return target.path
+            target.shared.unlink(missing_ok=True)
     if failure:
         raise CannotBuild(f"the CPU kernels do not work on this processor: {failure}")
     raise CannotBuild("there is no C++ compiler to build the CPU kernels; install g++ and start again")
