@@ -69,7 +69,7 @@ async def launch(
                 )
             ).result()
             try:
-                with trio.move_on_after(200 + 2 * prefill_seconds):
+                with trio.move_on_after(600 + prefill_seconds):  # opencode takes minutes on busy cores
                     await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)
             finally:
                 process.kill()

@@ -10,6 +10,8 @@ import re
 import shlex
 import shutil
 import subprocess
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 EMULATOR = ("bochs", "bochs-term", "bochsbios", "vgabios", "libltdl7", "libsamplerate0")
@@ -30,7 +32,7 @@ int main() {
   for (size_t i = 0; i < programs.gl_pathc; ++i) {
     int status = -1;
     if (const int child = fork()) waitpid(child, &status, 0);
-    else execl(programs.gl_pathv[i], programs.gl_pathv[i], "/data", "11", nullptr), _exit(127);
+    else execl(programs.gl_pathv[i], programs.gl_pathv[i], "/data", "29", nullptr), _exit(127);
     std::printf("%s ended with %d\n", programs.gl_pathv[i] + 6, status);
     std::fflush(stdout);
   }
@@ -91,7 +93,7 @@ def unpack_packages(directory: Path) -> None:
 def run_on_emulated_pc(packages: Path, directory: Path, programs: dict[str, Path], data: Path) -> list[str]:
     """The lines that these static programs print, one after the other, and how each ended: `NAME ended with 0`.
 
-    Each is called with a file of `data`, and the number 11. Takes a second for some 30 million instructions.
+    Each is called with a file of `data`, and the number 29. Takes a second for some 30 million instructions.
     """
     init = directory / "init"
     command = ["g++", "-static", "-x", "c++", "-", "-o", str(init)]
@@ -119,18 +121,24 @@ def run_on_emulated_pc(packages: Path, directory: Path, programs: dict[str, Path
     emulator = [packages / "usr/bin/bochs-bin", "-q", "-f", "machine", "-rc", "debugger"]
     # `script` gives it a terminal, which it insists on.
     command = ["script", "-qc", shlex.join(map(str, emulator)), "/dev/null"]
-    with (directory / "terminal").open("wb") as terminal:
-        subprocess.run(
-            command,
-            cwd=directory,
-            env=os.environ | environment,
-            stdin=subprocess.DEVNULL,
-            stdout=terminal,
-            timeout=1700,
-            check=False,
-        )
+    with subprocess.Popen(
+        command, cwd=directory, env=os.environ | environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+    ) as process:
+        try:
+            for line in process.stdout or ():
+                print(line.decode(errors="replace"), end="")
+                if screen := re.search(rb'connected to screen "(.+)"', line):
+                    threading.Thread(target=_drain, args=(screen[1],), daemon=True).start()
+        finally:
+            process.kill()
     lines = (directory / "printed").read_text(errors="replace").splitlines()
     return [line for line in lines if "] reboot: " not in line]  # Linux prints this at every log level
+
+
+def _drain(screen: bytes) -> None:
+    """Bochs redraws its screen by the real clock, and blocks after seven minutes if nothing reads it."""
+    with suppress(OSError), os.fdopen(os.open(screen, os.O_RDONLY | os.O_NOCTTY), "rb") as terminal:
+        terminal.read()
 
 
 def _cpio(files: dict[str, bytes]) -> bytes:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, build_library, compiler_options
+from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, build_library, compiler_options, targets
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 from tests.engine.mlx.cpu.emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
 from tests.engine.mlx.gguf.test_blocks import random_blocks
@@ -67,15 +67,20 @@ def test_the_arithmetic_is_right_on_the_oldest_processor_of_each_level(level: st
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
-def test_the_arithmetic_is_right_with_avx512_and_vnni(tmp_path: Path) -> None:
+@pytest.mark.parametrize("level", NEWEST)
+def test_the_arithmetic_is_right_with_avx512_and_vnni(level: str, tmp_path: Path) -> None:
+    program, blocks = compile_arithmetic(str(COMPILER), level, tmp_path), write_blocks(tmp_path)
+    if level in {target.level for target in targets()}:  # the emulator takes minutes
+        done = subprocess.run([program, blocks], capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stdout[:2000]) == (0, "")
+        return
     packages = tmp_path / "packages"
     try:
         unpack_packages(packages)
     except NoEmulator as missing:
         pytest.skip(str(missing))
-    programs = {level: compile_arithmetic(str(COMPILER), level, tmp_path) for level in NEWEST}
-    printed = run_on_emulated_pc(packages, tmp_path, programs, write_blocks(tmp_path))
-    assert printed == [f"{level} ended with 0" for level in sorted(NEWEST)]
+    printed = run_on_emulated_pc(packages, tmp_path, {level: program}, blocks)
+    assert printed == [f"{level} ended with 0"]
 
 
 def compile_arithmetic(compiler: str, level: str, directory: Path) -> Path:
