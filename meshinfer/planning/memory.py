@@ -47,6 +47,8 @@ tokens of the others."""
 
 SAVED_STATES = 1
 """Copies of one session's recurrent states from which speculative decoding rolls back rejected draft tokens."""
+_ROLLBACK_TOKENS = 16
+"""The longest speculative step (`pipeline.prompt_lookup.MOST_GUESSED` and one token)."""
 
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
@@ -228,7 +230,7 @@ def activation_bytes(
     With the CPU kernels it is the larger one of
     - the arrays of an MLP (`ModelCard.prefill_elements_per_token`). The model's last layer runs no MLP for a prompt: a stage with
       only this layer holds its input, a normalised copy, keys and values;
-    - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`).
+    - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`), and the record of a speculative step.
     scripts/bench/memory.py compares the whole need with the peaks of runners.
 
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
@@ -256,7 +258,7 @@ def activation_bytes(
         elements = card.prefill_elements_per_token
         if has_only_last_layer:
             elements = min(elements, 2 * card.hidden_size + card.layers[-1].kv_elements_per_token)
-        peak = max(elements * chunk * element, growth, recurrent)
+        peak = max(elements * chunk * element, growth + _recorded_elements(card) * element, recurrent)
     else:
         inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
         heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
@@ -289,6 +291,14 @@ def _recurrent_bytes(card: ModelCard, layer: LayerCard, arithmetic: Arithmetic, 
         heads = layer.state_heads or channels // ASSUMED_HEAD_WIDTH
         floats += _SSM_MATRICES * heads * min(chunk_tokens, _SSM_BLOCK_TOKENS) ** 2
     return size + STATE_ELEMENT_BYTES * floats
+
+
+def _recorded_elements(card: ModelCard) -> int:
+    """What recurrent layers keep of a speculative step for its rollback: input, output and up to three projections."""
+    widths = (
+        3 * layer.convolution_channels + 2 * card.hidden_size for layer in card.layers if layer.convolution_channels
+    )
+    return _ROLLBACK_TOKENS * sum(widths)
 
 
 def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:
