@@ -112,7 +112,7 @@ def test_a_quantised_tower_works_with_and_without_the_cpu_kernels(name: str, tmp
 def test_the_path_of_a_gpu_computes_in_half_precision(name: str, tmp_path: Path):
     image = noise_image(50, 30)
     expected, _ = finish(encoder_of(write_model(tmp_path, name, mx.bfloat16)).encode(image))
-    with path(gpu=True), compilation(on=True):
+    with compilation(on=True), path(gpu=True):  # in the other order, compilation stays on
         encoder = MlxVisionEncoder(tmp_path, replace(prepare_process(), computes_float32=False))
         features, yields = finish(encoder.encode(image))
     assert (features.dtype, yields > 2) == (mx.bfloat16, True)

@@ -126,7 +126,7 @@ def run_on_emulated_pc(packages: Path, directory: Path, programs: dict[str, Path
     ) as process:
         try:
             for line in process.stdout or ():
-                print(line.decode(errors="replace"), end="")
+                print(line.decode(errors="replace"), end="")  # noqa: T201 - shown if the test fails
                 if screen := re.search(rb'connected to screen "(.+)"', line):
                     threading.Thread(target=_drain, args=(screen[1],), daemon=True).start()
         finally:
