@@ -27,6 +27,8 @@ from pathlib import Path
 import platformdirs
 import psutil
 
+from meshinfer.system.priority import take_short_slices
+
 USER = "Zoë Smith"
 """So every home and temporary directory has a space and a non-ASCII letter in its path."""
 ORPHAN_SECONDS = 20.0
@@ -139,6 +141,7 @@ def adopting_orphans() -> Generator[None]:
 @contextmanager
 def wine_session(environment: WineEnvironment, scratch: Path | None = None) -> Generator[WineSession]:
     """Boot a Windows, with its prefix in `scratch`. At the end all descendants of this process are killed."""
+    take_short_slices()  # most calls of Windows wake Wine's server, which on busy cores would wait for a whole slice
     with tempfile.TemporaryDirectory(prefix="meshinfer-wine-", dir=scratch) as directory, adopting_orphans():
         prefix = Path(directory, "prefix")
         _clone(environment.prefix, prefix)
