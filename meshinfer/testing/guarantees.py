@@ -78,11 +78,15 @@ class Reading:
     """KV caches of sessions in its runners. For the exact engine: the number of their tokens."""
     kept_bytes: int = 0
     """Caches that its runners keep for later sessions, and outputs for replaced stages."""
+    children: int = 0
+    """Processes of the agent. Standbys, the spare runner and the transfer process come and go with the node's role."""
 
 
 FILES_SLACK = 12
-"""Allows for connections to a peer that came back, and files that the interpreter opens late. If the same processes are
+"""Allows for connections to a peer that came back, and files that open late, such as the prefix cache's index. If the same processes are
 used for many runs, compare with their first reading, so that a leak of one file per run is found too."""
+CHILD_FILES = 4
+"""What an agent holds of a child: a socket, two pipes and the process itself."""
 RUNNER_FILES_SLACK = 2
 """Allows for channels that are closing. The first and the last stage have the most files, because they have a channel to
 each origin: 10 files with two origins."""
@@ -145,7 +149,8 @@ def trace_violations(before: Iterable[Reading], after: Iterable[Reading]) -> lis
         was = once.get(reading.node)
         if was is not None and reading.tasks > was.tasks:
             found.append(f"4: {who} has {reading.tasks} tasks, {was.tasks} before")
-        if was is not None and reading.files > was.files + FILES_SLACK:
+        new_children = max(0, reading.children - was.children) if was else 0
+        if was is not None and reading.files > was.files + FILES_SLACK + CHILD_FILES * new_children:
             found.append(f"4: {who} has {reading.files} open files, {was.files} before")
     return found
 

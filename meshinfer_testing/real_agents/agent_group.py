@@ -21,8 +21,10 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import httpx
+import psutil
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.serving.machine import speed_probe
 from meshinfer.testing import agent_process
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
@@ -42,6 +44,7 @@ MOST_AGENTS = 16
 SETTLE_SECONDS = 60.0
 SPARE_SECONDS = 10.0
 """An agent starts a spare runner after it was idle for 2 s, or 4 s after it used the last one."""
+PROBES_SECONDS = 600.0
 NODE_WAIT_SECONDS = 90
 """Below the deadline of the fault scenarios, in some of which a needed node never returns."""
 PLACE_SECONDS = 180.0
@@ -204,7 +207,19 @@ class AgentGroup(Generic[M]):
         """
         unseated = [agent for agent in self.live().values() if not get(agent, "/state")["runners"]]
         with contextlib.suppress(AgentGroupError):
-            wait_for("all keep a spare runner", SPARE_SECONDS, lambda: all(agent.runners() for agent in unseated))
+            wait_for("all keep a spare runner", SPARE_SECONDS, lambda: all(_runs(agent, "seat") for agent in unseated))
+
+    def wait_for_probes(self) -> None:
+        """Wait until no agent measures its speed. On one machine, a probe takes the cores of all agents."""
+        seen_at = time.monotonic()
+
+        def are_over() -> bool:
+            nonlocal seen_at
+            if any(_runs(agent, "speed") for agent in self.live().values()):
+                seen_at = time.monotonic()
+            return time.monotonic() > seen_at + 2 * speed_probe.LOOK_SECONDS
+
+        wait_for("all speeds are measured", PROBES_SECONDS, are_over)
 
     def place(self, nodes: Sequence[NodeId], model_id: ModelId = MODEL) -> None:
         """Delete all instances, then create one with a seat on each of `nodes` and wait until every agent sees it ready."""
@@ -287,6 +302,14 @@ def agent_group(
             group.end()
     if not group.keeps_logs:
         shutil.rmtree(directory, ignore_errors=True)
+
+
+def _runs(agent: RunningAgent, job: str) -> bool:
+    for child in agent.runners():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if {"meshinfer.runner", job} <= {*child.cmdline()}:
+                return True
+    return False
 
 
 def _dated(name: str, text: str) -> Generator[tuple[float, str]]:

@@ -55,6 +55,7 @@ def read_agent(agent: RunningAgent) -> Reading:
         runner_files=tuple(_files(runner["pid"]) for runner in state["runners"]),
         cache_bytes=sum(runner["cache_bytes"] for runner in state["runners"]),
         kept_bytes=sum(runner["kept_bytes"] for runner in state["runners"]),
+        children=len(agent.runners()),
     )
 
 

@@ -234,7 +234,8 @@ class _Run:
     def _before(self, agent: RunningAgent) -> Reading:
         """The agent's current state, but with the open files of its first run. Runners are new in each run."""
         now = read_agent(agent)
-        return replace(now, files=self.first.setdefault(agent.process.pid, now).files)
+        first = self.first.setdefault(agent.process.pid, now)
+        return replace(now, files=first.files, children=first.children)
 
     # --- roles ----------------------------------------------------------------------------------
 

@@ -110,10 +110,12 @@ def short_prompt(rounds: int) -> None:
         "SmolLM2-135M, short prompts", "pause, s", "without recomputing the KV cache, s", "runs that pass all checks"
     )
     with agent_group(OneMachine, assets.STORE, 5) as group:
+        group.wait_for_probes()
         chaos = AgentChaos(group)
         for fault, name in FAULTS.items():
             outcomes = [chaos.play(by_name[name], seed) for seed in range(rounds)]
             for outcome in outcomes:
+                note(f"{outcome.replay}: " + ", ".join(f"{phase} {at:.2f} s" for phase, at in outcome.phases))
                 for violation in outcome.violations:
                     note(f"{outcome.replay}: {violation}")
             pauses = [outcome.answers[0].pause_seconds for outcome in outcomes]

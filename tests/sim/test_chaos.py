@@ -298,6 +298,7 @@ def reading(node: str, **more: object) -> Reading:
         {"runners": 2},
         {"tasks": 1},
         {"files": 50},
+        {"files": 50, "children": 2},
         {"runner_files": (50,)},
         {"cache_bytes": 1},
         {"members": frozenset("abc")},
@@ -308,6 +309,12 @@ def test_every_leftover_on_a_node_is_detected(wrong: dict[str, object]) -> None:
     before = [reading("a"), reading("b")]
     assert rest_violations(before, before) == []
     assert rest_violations(before, [reading("a"), reading("b", **wrong)]) != []
+
+
+def test_the_files_of_a_new_standby_are_no_leak() -> None:
+    before = [reading("a"), reading("b", files=51, children=2)]
+    assert rest_violations(before, [reading("a"), reading("b", files=64, children=3)]) == []
+    assert rest_violations(before, [reading("a"), reading("b", files=64, children=2)]) != []
 
 
 def test_caches_of_running_and_interrupted_answers_are_measured() -> None:
