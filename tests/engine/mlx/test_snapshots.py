@@ -69,7 +69,7 @@ def test_caches_of_mlx_vlm_are_restored(name: str, tmp_path: Path):
     write_model(tmp_path, name)
     layers = CONFIGS[name].get("text_config", CONFIGS[name])["num_hidden_layers"]
     snapshot_bytes, cache_bytes = snapshot_sizes(load_seat(tmp_path, 0, layers, computes_float32=True).stage)[-1]
-    assert snapshot_bytes < cache_bytes or name == "deepseek_v41"  # its compressed keys are small, and are copied
+    assert snapshot_bytes < cache_bytes
 
 
 @pytest.mark.slow

@@ -17,6 +17,8 @@ from mlx_lm.models.cache import _BaseCache  # pyright: ignore[reportPrivateUsage
 
 _APPENDED = ("keys", "values", "index_keys", "index_position_ids", "index_block_keys", "pooled")
 """Attributes whose arrays are only appended to, in a cache without a window. A snapshot needs no copy of them."""
+_BUFFERS = {"_compress_buffers": "compress", "_key_buffers": "keys"}
+"""The same for DeepSeek V4.1: lists of buffers, each with the list of views of their filled parts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,8 @@ class WrappedCache(_BaseCache):
                     shape = array.shape
                     filled = (*shape[:2], part.offset, *shape[3:]) if name in ("keys", "values") else shape
                     setattr(part, name, _Prefix(shape, filled))
+            for _, buffers, views, index in _buffers(part):
+                buffers[index], views[index] = _Prefix(buffers[index].shape, views[index].shape), None
         for array in other.state:  # a view, such as a convolution's state, would hold a whole prefill chunk
             array[...] = mx.contiguous(array)
         return other
@@ -103,6 +107,10 @@ class WrappedCache(_BaseCache):
             for name in _APPENDED:
                 if isinstance(prefix := vars(part).get(name), _Prefix):
                     setattr(part, name, prefix.of(getattr(later_part, name)))
+            for name, buffers, views, index in _buffers(part):
+                prefix = buffers[index]
+                buffers[index] = prefix.of(getattr(later_part, name)[index])
+                views[index] = buffers[index][:, : prefix.filled[1]]
         mx.eval(other.state)  # frees the later arrays, layer by layer
         return other
 
@@ -114,6 +122,14 @@ def _parts(value: Any) -> Iterator[Any]:
             yield from _parts(part)
     elif value is not None:
         yield value
+
+
+def _buffers(part: Any) -> Iterator[tuple[str, list[Any], list[Any], int]]:
+    """Each of `_BUFFERS` that is in use: the name of its list, that list, the list of views, and its index."""
+    for name, views in _BUFFERS.items():
+        for index, buffer in enumerate(buffers := vars(part).get(name, [])):
+            if buffer is not None:
+                yield name, buffers, vars(part)[views], index
 
 
 def _arrays(value: Any, views: Collection[str]) -> Iterator[mx.array]:
