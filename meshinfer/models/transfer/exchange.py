@@ -523,6 +523,7 @@ async def fetch_in_calls(
             with disk_errors(part.root):
                 if not await trio.to_thread.run_sync(part.write, piece, [memoryview(content)]):
                     failures.append(damaged(info, piece, "the node that sends it"))
+                await trio.to_thread.run_sync(part.list_ranges)  # a runner that sees no new ranges counts as stalled
         except MeshinferError as error:
             failures.append(error)
         writers.release()

@@ -72,8 +72,8 @@ log = logging.getLogger(__name__)
 
 LISTEN_SECONDS = 5.0
 """From `LoadSeat` until the runner must report its port. A spare takes 0.15 s, with four others on two cores."""
-PROCESS_SECONDS = 20.0
-"""The same for a new process, from its start. It takes 1.3 s there, but Python itself may come from a cold disk."""
+PROCESS_SECONDS = 45.0
+"""The same for a new process, from its start. It takes 1.3 s there, and over 20 s under Wine on busy cores."""
 CHAT_LINGER_SECONDS = 1.0
 """Embedders give way for this long after a session. The next turn of a tool-calling client follows at once."""
 _SUSPEND_SECONDS = 10.0

@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,7 +17,8 @@ from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.transfer.exchange import NotShared
+from meshinfer.models.stored_pieces import read_stored_ranges
+from meshinfer.models.transfer.exchange import NotShared, fetch_in_calls
 from meshinfer.system.files import allocated_bytes
 from meshinfer.transport.piece_channel import PieceChannel
 from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer
@@ -182,8 +184,16 @@ async def test_without_a_direct_channel_pieces_come_in_calls(
     def no_route(_: object) -> None:
         raise PeerLost("nothing comes back")
 
+    listed: list[object] = []
+
+    async def observed(info: Any, part: Any, *others: Any) -> None:
+        await fetch_in_calls(info, part, *others)
+        listed.append(read_stored_ranges(part.files))
+
     monkeypatch.setattr(ben.server, "dial", no_route)
+    monkeypatch.setattr("meshinfer.models.transfer.exchange.fetch_in_calls", observed)
     part = await ben.fetch(info_of(anna), 0, 1)
+    assert listed == [read_stored_ranges(part.files)], "a loading runner sees the pieces as they arrive"
     assert part.layers() == ((0, 1),)
     assert ben.chunks > 2
 
