@@ -126,7 +126,10 @@ def test_run_downloads_nothing_while_the_laptop_with_the_files_is_away(model_sto
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [("load", MODEL), ("run", MODEL, "Say yes.")], ids=["load", "run"])
-def test_a_command_outlasts_a_gap_in_the_transfer_of_the_layers(model_store: Path, words: tuple[str, ...]) -> None:
+def test_a_command_outlasts_a_gap_in_the_transfer_of_the_layers(
+    model_store: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHINFER_ENGINE", "mlx")  # an earlier test's `room` may still have set another
     slow_wifi = partial(WifiLaptops, radio=Radio(bits_per_second=20e6))
     with agent_group(slow_wifi, model_store, 1, MEMORY_BYTES["mlx"]) as group, ThreadPoolExecutor(1) as thread:
         (group.machines.move_in("n1") / "models").mkdir()
