@@ -105,7 +105,7 @@ class Generation:
         self.stores_cache = True
         """See `GenerateRequest.stores_cache`."""
         self.own_settings = ModelSettings()
-        """Those of the own model that the request names."""
+        """The settings of the own model that the request names."""
         self.given: Mapping[str, Any] = ask.sampling
         """The parameters that the request sets itself (`model_defaults`)."""
         self._backend, self._library, self._metrics = backend, library, metrics

@@ -121,7 +121,7 @@ class ModelNames:
             raise UnknownModel(f"{name} was deleted", do=f"use {others}, or run `meshinfer pull {name}`")
 
     def listed(self, model_id: ModelId) -> dict[str, MeantModel]:
-        """The names of these weights in lists: as they were pulled, or else their id; then those of own models."""
+        """The listed names of these weights. Pulled names come first, or the id if there is none. Own models follow."""
         pulled = [each.key for each in self._all(PULLED, model_id)]
         names = [name for name in pulled if (meant := self.exact(name)) and meant.model_id == model_id] or [model_id]
         shown = {name: self._with_id(model_id) for name in names if not self._live(OWN, name)}

@@ -87,7 +87,7 @@ def mesh_names(url: str, api_key: str, more: Iterable[str] = ()) -> ModelNames:
 
 
 def home_names(home: Path | None, api_key: str, stored: Iterable[str]) -> ModelNames:
-    """The names of the `stored` models, and those of the mesh if the home's agent runs."""
+    """The names of the `stored` models. The mesh's models are included if the home's agent runs."""
     from meshinfer.api.model_names import ModelNames
     from meshinfer.models.record_files import read_records
 

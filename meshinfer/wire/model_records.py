@@ -42,7 +42,7 @@ class ModelSettings:
     license: str = ""
 
     def over(self, base: ModelSettings) -> ModelSettings:
-        """These settings, with those of `base` where they have none."""
+        """The merged settings. `base` supplies each value that is unset here."""
         return ModelSettings(
             self.system or base.system,
             base.parameters | self.parameters,

@@ -30,7 +30,7 @@ _WEIGHTS = (".safetensors", ".gguf")
 _TEXTS = (".json", ".jinja", ".txt")
 _SAMPLE_BYTES = 256 * 1024
 _HEADER_BYTES = 64 * 1024**2
-"""Most GGUF headers have 2 to 15 MB, and those of safetensors less."""
+"""Most GGUF headers have 2 to 15 MB. Safetensors headers are smaller."""
 
 
 def blob_digest(path: Path) -> str:

@@ -9,7 +9,7 @@
 
 The node of an instance's first stage decides about it, because it knows at once how many sessions run and wait there. An
 additional instance is freed by the node that had it placed; if that node is lost, it stays like any other.
-Idle times are those of the first stage's `SeatLedger`, which also notices requests between two polls.
+The first stage's `SeatLedger` measures idle time. It also notices requests between two polls.
 """
 
 from __future__ import annotations
