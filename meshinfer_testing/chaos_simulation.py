@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations
 from typing import Any, cast
-from unittest import mock
 
 import trio
 
@@ -35,13 +34,13 @@ from meshinfer.testing.clocks import (
     shared_time,
     sleep_until_shared,
 )
-from meshinfer.testing.cluster import Cluster, SimNode, at_once
+from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
 from meshinfer.testing.machines import as_gguf, with_mixed_engines
-from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, replays
+from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, run_repeatably
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.images import Image
@@ -127,9 +126,8 @@ def play(
             return await _Run(scenario, seed, cluster, rng, form).play()
         raise AssertionError
 
-    replays(seed)
-    with separate_clocks(), mock.patch.object(trio.to_thread, "run_sync", at_once):
-        return trio.run(main, clock=later_clock())
+    with separate_clocks():
+        return run_repeatably(main, seed, later_clock())
 
 
 class _Run:

@@ -33,18 +33,16 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from statistics import median
-from unittest import mock
 
 import trio
-import trio.testing
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.churn import STAGES
-from meshinfer.testing.cluster import Cluster, SimNode, at_once
+from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
+from meshinfer.testing.witness import NODE_BYTES, SPEED, run_repeatably
 from meshinfer.wire.requests import Generated, Waiting
 
 RATES = (0.0, 1e-4, 1e-3, 1e-2)
@@ -211,9 +209,7 @@ def play(rate: float, tokens: int, seed: int, *, resume: bool) -> AnswerPace:
             return AnswerPace(tokens, seconds, failures, attempts, finished, correct)
         raise AssertionError
 
-    replays(seed)
-    with mock.patch.object(trio.to_thread, "run_sync", at_once):
-        return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return run_repeatably(main, seed)
 
 
 async def _attempt(

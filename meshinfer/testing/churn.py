@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 import trio
-import trio.testing
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
@@ -29,7 +28,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.guarantees import ObservedAnswer, answer_violations
-from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, read_node, replays
+from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, read_node, run_repeatably
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, GenerateRequest
 
@@ -88,8 +87,7 @@ def goodput(
         async with cluster.running(nodes):
             await _Churn(cluster, rng, mean_life_seconds, found).play(clients)
 
-    replays(seed)
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_repeatably(main, seed)
     return found
 
 
@@ -223,6 +221,5 @@ def gaps(seed: int, *, failure: bool) -> list[float]:
                 nursery.start_soon(beside)
                 await cluster.ask(here, cluster.request((1,), 120, 3), on_token)
 
-    replays(seed)
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_repeatably(main, seed)
     return [after - before for before, after in pairwise(times)]

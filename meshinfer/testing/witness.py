@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeVar
+from unittest import mock
 
 import trio
+import trio.testing
 
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.base.units import MIB
@@ -17,10 +19,12 @@ from meshinfer.planning.stage_speeds import layer_runs
 from meshinfer.testing.clocks import (
     shared_time,
 )
-from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.testing.guarantees import Reading, rest_violations, trace_violations
 from meshinfer.topology.devices import CPU_DEVICE
+
+_T = TypeVar("_T")
 
 REST_SECONDS = 5.0
 """Time after the last answer and fault within which the nodes must return to their previous state."""
@@ -38,6 +42,13 @@ def replays(seed: int) -> None:
     scheduler: Any = import_module("trio._core._run")
     scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True  # noqa: SLF001
     scheduler._r.seed(seed)  # noqa: SLF001
+
+
+def run_repeatably(main: Callable[[], Awaitable[_T]], seed: int, clock: trio.abc.Clock | None = None) -> _T:
+    """Run `main` in virtual time. It gets no threads: their ends would depend on this machine's load."""
+    replays(seed)
+    with mock.patch.object(trio.to_thread, "run_sync", at_once):
+        return trio.run(main, clock=clock or trio.testing.MockClock(autojump_threshold=0))
 
 
 @dataclass

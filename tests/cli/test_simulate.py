@@ -28,7 +28,8 @@ def test_answers_under_churn_are_correct_and_repeatable() -> None:
     assert one["violations"] == []
 
 
-def test_without_failures_no_answer_is_lost() -> None:
+def test_without_failures_no_answer_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trio.to_thread.run_sync", lambda *_: pytest.fail("a thread makes the run depend on real time"))
     run = simulate("--agents", "4")
     assert (run["deaths"], run["errors"], run["with_their_origin"], run["wrong"]) == (0, {}, 0, 0)
     assert run["tokens_per_second"] > 0
