@@ -279,6 +279,7 @@ def _work(
         lambda done, total, following: agent.send(Loading(done, total, following)),
         lambda: not files_stored.is_set(),
     )
+    assert isinstance(stepper, PipelineStage)
     messages.stage = stepper
     memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))

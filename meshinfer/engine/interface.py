@@ -27,13 +27,8 @@ if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
     from meshinfer.caches.blocks import KvBlock
     from meshinfer.models.pieces import TensorUse
-    from meshinfer.pipeline.all_reduce import RankExchange
-    from meshinfer.pipeline.channel import Channel
-    from meshinfer.pipeline.counters import RunnerCounters
-    from meshinfer.pipeline.stage import PipelineStage
     from meshinfer.planning.model_card import ModelCard
     from meshinfer.topology.activation_encoding import ActivationEncoding
-    from meshinfer.topology.placement import ChannelKind
     from meshinfer.wire.embeddings import EmbedderInput
     from meshinfer.wire.frames import Frame, Tensor
     from meshinfer.wire.images import Image, ImageLayout
@@ -110,7 +105,7 @@ class Engine(Protocol):
 
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
-    ) -> PipelineStage:
+    ) -> EngineStage:
         """Load the layers of a seat, and its draft model, MTP head or vision encoder if it has one.
 
         Args:
@@ -387,7 +382,7 @@ class EngineStage(Protocol):
         del control, tokens
         return False
 
-    # Tensor parallelism and the engine's own transports.
+    # Tensor parallelism.
 
     def least_of_ranks(self, value: int) -> int:
         """The minimum of the values with which all ranks of this stage call this."""
@@ -397,34 +392,9 @@ class EngineStage(Protocol):
         """Set how a tensor rank sends data to all other ranks and gets theirs, for all-reduce. None: disconnect."""
         del exchange
 
-    def open_channel(
-        self,
-        kind: ChannelKind,
-        rank: int,
-        others: Sequence[Channel],
-        exchange: RankExchange,
-        progress: RunnerCounters,
-        check: Callable[[], None],
-    ) -> EngineChannel:
-        """Connect to `others` over a transport of the engine's own. All of them call this at the same time.
-
-        Args:
-            kind: the transport.
-            rank: of this seat among them.
-            others: the TLS channels to the other seats, in their order.
-            exchange: the same channels, to agree on addresses.
-            progress: learns when this seat waits for others.
-            check: called while a step is late. Raises PipelineBroken if waiting is useless.
-
-        Raises:
-            PipelineBroken: one of them cannot.
-        """
-        del rank, others, exchange, progress, check
-        raise BadInput(f"this engine has no channel {kind!r}", do="load the model without --channel")
-
 
 class EngineChannel(Protocol):
-    """A transport of the engine's own between seats, such as MLX's ring."""
+    """A transport of the engine's own between seats, such as MLX's ring. `PipelineStage.open_channel` opens it."""
 
     def step(self) -> AbstractContextManager[None]:
         """A context for a step with all-reduce. It raises PipelineBroken if another rank is lost or late."""
@@ -435,10 +405,16 @@ class EngineChannel(Protocol):
     def close(self, why: str) -> None: ...
 
 
+class FrameSender(Protocol):
+    """A TLS channel to another seat."""
+
+    def send(self, frame: Frame, /) -> bool: ...
+
+
 class EngineHop(Protocol):
     """Carries the steps of a pipeline over an `EngineChannel`. Both methods raise PipelineBroken."""
 
-    def send(self, channel: Channel, frame: Frame) -> None:
+    def send(self, channel: FrameSender, frame: Frame) -> None:
         """Announce `frame` on the TLS channel to the next stage, and send it."""
         ...
 

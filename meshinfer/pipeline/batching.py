@@ -128,8 +128,7 @@ class MicroBatches:
             forward pass reads the weights once for all its sequences.
         prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
         guesses: whether to use speculative decoding. The KV caches must be able to drop their last tokens.
-        draft: returns draft tokens for a session, given all of its tokens. It is asked if there is only one sequence, whose
-            text does not repeat itself: with several, its work would delay the others.
+        draft: returns draft tokens for a session, given all of its tokens, if `decode` is given none.
         spare_tokens: returns how many tokens of the KV pool all padding together may take.
         rolls_back: the stages can drop only the draft tokens of their latest speculative step, so only one may be in flight.
     """
@@ -260,12 +259,16 @@ class MicroBatches:
 
     # --- forward passes -------------------------------------------------------------------------
 
-    def regroup(self) -> None:
-        """Let prefilled sequences join micro-batches, and bring these to their wanted number and to equal sizes."""
-        self._join_read()
+    def regroup(self) -> list[int]:
+        """Let prefilled sequences join micro-batches, and bring these to their wanted number and to equal sizes.
+
+        Returns the sessions that have joined.
+        """
+        joined = self._join_read()
         self._merge()
         if not self._prompts:
             self._balance()
+        return joined
 
     def ready(self, *, waited_for_prompt: bool = False) -> list[tuple[int, ...]]:
         """The sessions of each micro-batch that can run, the one that has waited longest first.
@@ -279,11 +282,18 @@ class MicroBatches:
         """The sessions of each `ready` micro-batch whose next forward pass was submitted already."""
         return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
 
-    def run_ahead(self, cache: int, submit: Callable[[], bool]) -> None:
-        """Call `submit` for the next forward pass on `cache`, unless a prompt or draft tokens are likely to change it."""
-        batch = next(each for each in self._micro_batches if each.cache == cache)
-        lookup = batch.rows[0].lookup if len(batch.rows) == 1 else None
-        batch.is_ahead = not self._prompts and not (lookup and self._look_up(lookup)) and submit()
+    def may_run_ahead(self, cache: int) -> bool:
+        """Whether neither a prompt nor draft tokens are likely to change the next forward pass on `cache`."""
+        rows = self._on(cache).rows
+        lookup = rows[0].lookup if len(rows) == 1 else None
+        return not self._prompts and not (lookup and self._look_up(lookup))
+
+    def ran_ahead(self, cache: int) -> None:
+        """Record that the next forward pass on `cache` was submitted."""
+        self._on(cache).is_ahead = True
+
+    def _on(self, cache: int) -> _MicroBatch:
+        return next(each for each in self._micro_batches if each.cache == cache)
 
     def in_flight(self) -> list[tuple[int, ...]]:
         """The sessions of each micro-batch that waits for its tokens."""
@@ -296,8 +306,21 @@ class MicroBatches:
             taking_turns.append(min(self._prompts, key=lambda prompt: prompt.last - prompt.position))
         return {prompt.session: range(prompt.position, prompt.last) for prompt in taking_turns}
 
-    def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize) -> Forward:
-        """The decode step of a `ready` micro-batch. With draft tokens, a sequence has at most `most_tokens`."""
+    def needs_draft(self) -> bool:
+        """Whether the next decode step can take draft tokens, and prompt lookup has none.
+
+        Never with several sequences: drafting for one would delay the others.
+        """
+        if self._prompts or self.decoding != 1:
+            return False
+        (batch,) = self._micro_batches
+        return not batch.is_ahead and (lookup := batch.rows[0].lookup) is not None and not self._look_up(lookup)
+
+    def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[int] = ()) -> Forward:
+        """The decode step of a `ready` micro-batch, with the `drafted` tokens if it `needs_draft`.
+
+        With draft tokens, a sequence has at most `most_tokens`.
+        """
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at = self._next_pass()
         draft: Sequence[int] = ()
@@ -305,6 +328,7 @@ class MicroBatches:
         if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
             draft = self._look_up(lookup)  # only for one row: in a larger batch, each draft token slows the step
             chosen.rows[0].is_looked_up = bool(draft)
+            draft = draft or drafted
             if not draft and self._draft and self.count == 1:
                 draft = self._draft(chosen.rows[0].session, lookup.tokens)
             draft = draft[: most_tokens - 1]
@@ -389,16 +413,18 @@ class MicroBatches:
             self._log("free", prompt.single)
         return prompt.batch
 
-    def _join_read(self) -> None:
+    def _join_read(self) -> list[int]:
         """Let sequences whose prompts are prefilled join the smallest micro-batch.
 
         Not together with the last chunk, because a step's operations are applied before it runs.
         """
-        for prompt in [prompt for prompt in self._prompts if prompt.position == prompt.last]:
+        prefilled = [prompt for prompt in self._prompts if prompt.position == prompt.last]
+        for prompt in prefilled:
             lookup = PromptLookup(prompt.token_ids) if prompt.speculates else None
             row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
             self._add_rows(self._batch_for(row, self._micro_batches), self._batch_of(prompt), [row])
             self._prompts.remove(prompt)
+        return [prompt.session for prompt in prefilled]
 
     def _batch_for(self, row: _Row, among: Sequence[_MicroBatch]) -> _MicroBatch | None:
         """The smallest micro-batch that suits the row. None if there is none, or if more are wanted."""

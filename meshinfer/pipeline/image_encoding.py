@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
+from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMemory
 from meshinfer.engine.interface import Features, VisionEncoder
 from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.image_positions import span_of
@@ -125,6 +125,17 @@ class ImageEncoding:
         if ahead and (not computes or self._has_features(reader, ahead[0])):
             del ahead[0]
         return min(len(positions), span_of(ahead[0]).start - positions.start) if ahead else len(positions)
+
+    def encode_until(self, number: int, deadline: float, clock: Callable[[], float]) -> MeshinferError | None:
+        """Run slices for a session while it `is_due`. Returns the error if its image cannot be encoded."""
+        try:
+            while self.is_due(number) and clock() < deadline:
+                self.encode(number)
+        except EngineFault:
+            raise  # the session continues on another device
+        except MeshinferError as error:
+            return error
+        return None
 
     def encode(self, number: int) -> None:
         """Run one slice for a session that `is_due`.

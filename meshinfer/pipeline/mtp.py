@@ -19,14 +19,19 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.engine.interface import SampleInput
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.pending_steps import PendingStep
+from meshinfer.pipeline.speculative import DraftSource
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
 from meshinfer.wire.images import with_placeholders
+from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
 
 
-class HeadDrafting:
+class HeadDrafting(DraftSource):
     """The first stage's part: it asks for draft tokens, and keeps them for the session's next step."""
+
+    has_model = True
 
     def __init__(self, vocab_size: int) -> None:
         self._vocab_size = vocab_size
@@ -38,7 +43,6 @@ class HeadDrafting:
         """The session's step in flight has draft tokens of the head."""
 
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
-        """Add the head's work to a step of the only session, whose text has `known_tokens` so far."""
         ((session, position, count),) = control.rows
         if session != self._session:
             self._session, self._proposed, self._is_in_flight = session, (), False
@@ -48,11 +52,14 @@ class HeadDrafting:
         wanted = self._length.next(known_tokens) if control.samples else 0
         return replace(control, feeds_head=True, wanted_drafts=wanted)
 
-    def guess(self, session: int) -> Sequence[int]:
-        """The draft tokens for the session's next step."""
+    def guess(self, session: int, record: OpenSession | None = None, tokens: Sequence[int] = ()) -> Sequence[int]:
+        del record, tokens
         drafted = self._proposed if session == self._session else ()
         self._is_in_flight = bool(drafted)
         return drafted
+
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+        self.answered(step.control, answer, seconds, after_rollback=after_rollback)
 
     def answered(
         self, control: StepControl, answer: StepAnswer, seconds: float | None, *, after_rollback: bool = False

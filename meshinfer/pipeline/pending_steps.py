@@ -71,7 +71,7 @@ class PendingSteps:
         return bool(self._steps)
 
     def issue(self, control: StepControl, now: float) -> PendingStep:
-        """Number the next step. The caller sets its `sent_at`."""
+        """Number the next step."""
         self._issued += 1
         pending = PendingStep(self._issued, control, now, now, tells_time=not self._steps)
         pending.follows_chunk = any(other.chunk_tokens for other in self._steps)
@@ -81,6 +81,11 @@ class PendingSteps:
             self.may_be_noticed_late()
         self._steps.append(pending)
         return pending
+
+    def sent(self, now: float) -> None:
+        """The first stage has finished its part of the latest step. If it is the only stage, that step is answered already."""
+        if self._steps:
+            self._steps[-1].sent_at = now
 
     def may_be_noticed_late(self) -> None:
         """The first stage is busy with something else, so the times of the steps in flight are not typical."""

@@ -4,14 +4,12 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`pipeline.stage`). The first one also schedules the sessions (`pipeline.scheduler`), and the
+Every seat runs its layers (`pipeline.stage`). The first one also carries out the actions of `pipeline.scheduler`, and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
 of a step, the ranks run all-reduces (`pipeline.all_reduce`); at its end, only the first rank sends something.
-
-The steps of a pipeline can pass over a transport of the engine, such as MLX's ring, instead of these channels.
 
 If a channel between seats breaks, the instance ends: every session and the agent are told, the other seats' channels
 are closed so that the whole pipeline notices, and caches are freed except those of sessions that may be opened again
@@ -23,31 +21,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
-from meshinfer.engine.interface import Array, EngineChannel, EngineHop
+from meshinfer.engine.interface import Array
+from meshinfer.pipeline.actions import AwaitMessage, EncodeImage, PrefillDraft, ProposeDraft, RunStep
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
+from meshinfer.pipeline.image_encoding import ImageEncoding
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.nan_watch import NanWatch
-from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.neighbours import Neighbours
+from meshinfer.pipeline.scheduler import Scheduler, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.topology.placement import DIRECT
-from meshinfer.topology.seat_channels import is_ring_pipeline, seat_channels
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, Tensor
-from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
     ORIGIN_RECORDS,
@@ -97,7 +94,7 @@ class SeatStopped(Exception):
 
 
 class _Rebound(Exception):
-    """Unwinds the stack when a `Rebind` arrives, also out of a step that waits for its answer."""
+    """Unwinds the stack when a `Rebind` arrives."""
 
     def __init__(self, message: Rebind) -> None:
         self.message = message
@@ -156,35 +153,14 @@ class SeatLoop:
             context_tokens=context_tokens,
             snapshots=load.placement.snapshots,
         )
-        self._first_stage = self._new_scheduler() if own == 0 else None
+        self._scheduler = self._new_scheduler() if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
             if own == stages[last][0]
             else None
         )
-        self._needed_channels: dict[tuple[ChannelRole, int, bool], str] = {}
-        """Channels to other seats that this seat needs, by (role, seat, whether this side dials)."""
-        for channel in seat_channels(load.placement):
-            if own in {channel.source, channel.target}:
-                dials = own == channel.source
-                other = channel.target if dials else channel.source
-                match channel.role:
-                    case "sums":
-                        name = f"sums with {other}"
-                    case "samples":
-                        name = "answers out" if dials else "answers in"
-                    case _:
-                        name = f"steps to {other}" if dials else "steps in"
-                self._needed_channels[channel.role, other, dials] = name
+        self._neighbours = Neighbours(load, mailbox)
         stepper.set_exchange(None)  # that of an earlier epoch
-        self._in_group_with = sorted(other for role, other, _ in self._needed_channels if role == "sums")
-        """The other ranks of this seat's tensor group, or all other stages of a pipeline over MLX's ring."""
-        self._engine_channel: EngineChannel | None = None
-        """If a transport of the engine connects these."""
-        self._engine_hop: EngineHop | None = None
-        """If steps pass over that transport."""
-        self._seat_channels: dict[str, Channel] = {}
-        """Open channels to other seats, by their name in `_needed_channels`."""
         self._origin_channels: dict[str, Channel] = {}
         """Open channels to origins, by the fingerprint of their certificates."""
         self._held: list[tuple[Channel, RunnerRecord]] | None = None
@@ -197,22 +173,17 @@ class SeatLoop:
         """Why this instance cannot continue; empty while it can."""
         self._refreshed_at = 0.0
 
-    def _new_scheduler(self) -> FirstStage:
-        return FirstStage(self._load, self._stepper, self._run_step, self._wait, self._now, self._progress.encoding)
+    def _new_scheduler(self) -> Scheduler:
+        return Scheduler(self._load, self._stepper, ImageEncoding(self._stepper, self._progress.encoding), self._now)
 
     @property
-    def first_stage(self) -> FirstStage | None:
+    def first_stage(self) -> Scheduler | None:
         """The scheduler, on the first seat."""
-        return self._first_stage
-
-    @property
-    def _has_all_channels(self) -> bool:
-        """Whether every needed channel has been opened; one may have broken since."""
-        return len(self._seat_channels) == len(self._needed_channels)
+        return self._scheduler
 
     def run(self) -> Rebind:
         """Serve the seat until the agent rebinds the loaded layers to a seat of another epoch."""
-        if self._has_all_channels:
+        if self._neighbours.is_complete:
             self._linked()
         elif self._load.is_standby:
             self._warm_up()
@@ -222,26 +193,24 @@ class SeatLoop:
                 self._work()
         except _Rebound as rebound:
             self._drop_sessions(f"the instance goes on as epoch {rebound.message.epoch}")
-            if self._engine_channel:
-                self._engine_channel.close("its epoch is over")
+            self._neighbours.close_engine_channel("its epoch is over")
             self._stepper.keep_sessions()  # the channels' writer threads tell the origins meanwhile
-            for seat in self._seat_channels.values():
-                seat.end("its epoch is over")
+            self._neighbours.close_channels("its epoch is over")
             for origin in self._origin_channels.values():
                 origin.finish("its epoch is over")  # after the `SessionFailed` records that are still queued
             return rebound.message
 
     def _work(self) -> None:
-        first_stage = self._first_stage
+        scheduler = self._scheduler
         try:
             handled = 0
-            busy = first_stage is not None and first_stage.has_work
+            busy = scheduler is not None and scheduler.has_work
             wait_seconds = 0 if busy else self._write_while_idle()
             while handled < MAIL_PER_TURN and (mail := self._next_mail(0 if handled else wait_seconds)):
                 self._handle(mail)
                 handled += 1
-            if first_stage is not None and first_stage.has_work:
-                first_stage.turn()
+            if scheduler is not None and scheduler.has_work:
+                self._act(scheduler)
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:  # from this seat's own step; `_receive` handles errors in others' frames
@@ -249,6 +218,26 @@ class SeatLoop:
             # Its record of some session must be wrong: drop all of them, so that resumed sessions start from nothing.
             self._stepper.clear()
         self._refresh()
+
+    def _act(self, scheduler: Scheduler) -> None:
+        match scheduler.next_action():
+            case RunStep() as step:
+                self._run_step(scheduler, step)
+            case ProposeDraft(session, record, token_ids):
+                self._run_step(
+                    scheduler, scheduler.drafted(session, scheduler.drafts.guess(session, record, token_ids))
+                )
+            case PrefillDraft(session, token_ids):
+                scheduler.drafts.read(session, token_ids)
+            case EncodeImage() as image:
+                scheduler.encoded(image, scheduler.images.encode_until(image.session, image.until, self._now))
+            case AwaitMessage() as wait:
+                if mail := self._next_mail(wait.seconds):
+                    self._handle(mail)
+                else:
+                    scheduler.timed_out(wait)
+            case None:
+                pass
 
     def _write_while_idle(self) -> float:
         """Let the writer catch up by a block. Returns how long to wait for a message."""
@@ -260,13 +249,6 @@ class SeatLoop:
         return WRITER_POLL_SECONDS if writer.is_writing else IDLE_SECONDS
 
     # --- incoming messages ----------------------------------------------------------------------
-
-    def _wait(self, timeout_seconds: float) -> bool:
-        """Handle one message for the scheduler, which has no step to send."""
-        mail = self._next_mail(timeout_seconds)
-        if mail is not None:
-            self._handle(mail)
-        return mail is not None
 
     def _next_mail(self, timeout_seconds: float) -> Mail | None:
         mail = self._mailbox.take(0)
@@ -284,18 +266,18 @@ class SeatLoop:
                 if channel is not None:
                     self._origin_lost(channel, reason)
             case Broken(role, seat, reason, channel, unanswered):
-                if channel is None or channel in self._seat_channels.values():
+                if channel is None or channel in self._neighbours:
                     raise PipelineBroken(role, seat, reason, unanswered=unanswered)
             case Arrived(channel, frame):
-                if channel in self._seat_channels.values() or self._origin_channels.get(channel.peer) is channel:
+                if channel in self._neighbours or self._origin_channels.get(channel.peer) is channel:
                     self._receive(channel, frame)
             case OriginGone(certificate_der):
                 if (origin := self._origin_channels.get(fingerprint(certificate_der))) is not None:
                     origin.end("its node has vanished")
             case ClearCache():
                 self._stepper.sessions.forget_all()
-                if self._first_stage is not None:
-                    self._first_stage.images.forget_all()
+                if self._scheduler is not None:
+                    self._scheduler.images.forget_all()
             case GrammarPrepared():
                 if self._last_stage is not None:
                     self._last_stage.prepared(mail)
@@ -316,23 +298,20 @@ class SeatLoop:
         def on_arrival(arrival: Arrival) -> None:
             self._tell(LinkSample(channel.seat, arrival.half_bytes, arrival.half_seconds))
 
-        name = self._needed_channels.get((channel.role, channel.seat, channel.dialled))
         if channel.role == "origin":
             if (before := self._origin_channels.get(channel.peer)) is not None:
                 before.end("the same origin has opened another")
             self._origin_channels[channel.peer] = channel
-        elif name is None or name in self._seat_channels or self._broken:
+        elif self._broken or not self._neighbours.add(channel):
             channel.end(f"seat {self._load.seat_index} does not need this channel")
             return
-        else:
-            self._seat_channels[name] = channel
         if channel.role == "sums":
             pass  # `RankExchange` uses its connection
-        elif name == "steps in":
+        elif channel.role == "activations" and not channel.dialled:
             channel.start(self._stepper.max_payload_bytes, deliver, on_end, on_arrival)
         else:
             channel.start(0, deliver, on_end)
-        if name is not None and self._has_all_channels:
+        if channel.role != "origin" and self._neighbours.is_complete:
             self._linked()
 
     def _linked(self) -> None:
@@ -340,45 +319,12 @@ class SeatLoop:
         self._tell(Linked(self._load.epoch, self._stepper.block_format))
         if not self._progress.prompt_tokens:  # this delays nobody: meanwhile the origins learn that the seat is ready
             self._warm_up()
-        if self._in_group_with:
-            others = [self._seat_channels[f"sums with {other}"] for other in self._in_group_with]
-            sums = self._exchange(self._load.epoch, others, self._progress, self._check_neighbours)
-            self._stepper.set_exchange(sums.exchange)
-            if (kind := self._load.placement.channel) != DIRECT:
-                rank = sum(other < self._load.seat_index for other in self._in_group_with)
-                self._engine_channel = self._stepper.open_channel(
-                    kind, rank, others, sums, self._progress, self._check_neighbours
-                )
-                if is_ring_pipeline(self._load.placement):
-                    self._engine_hop = self._engine_channel.pipeline_hop(self._stepper.max_payload_bytes)
-        if self._first_stage is not None:
-            self._first_stage.expect(self._progress.prompt_seconds / self._progress.prompt_tokens)
+        self._neighbours.connect_group(self._stepper, self._progress, self._exchange)
+        if self._scheduler is not None:
+            self._scheduler.expect(self._progress.prompt_seconds / self._progress.prompt_tokens)
         early, self._early = self._early, []
         for frame in early:
             self._receive_step(frame)
-
-    def _check_neighbours(self) -> None:
-        """Called while another rank is late in the middle of a step.
-
-        Raises:
-            PipelineBroken: the step is useless.
-        """
-        match self._end_of_epoch():
-            case Rebind(epoch=epoch):
-                raise PipelineBroken("sums", self._in_group_with[0], f"the instance goes on as epoch {epoch}")
-            case Broken(role, seat, reason, _, unanswered):
-                raise PipelineBroken(role, seat, reason, unanswered=unanswered)
-            case None:
-                pass
-
-    def _end_of_epoch(self) -> Broken | Rebind | None:
-        """A waiting message that makes the current step useless."""
-        for mail in self._mailbox.news():
-            if isinstance(mail, Rebind):
-                return mail
-            if mail.role != "origin" and (mail.channel is None or mail.channel in self._seat_channels.values()):
-                return mail
-        return None
 
     def _warm_up(self) -> None:
         self._refresh()  # the agent's time limit for the warm-up depends on the memory that this runner reports
@@ -395,9 +341,9 @@ class SeatLoop:
             elif channel.role == "activations":
                 self._receive_step(frame)
             else:
-                assert self._first_stage is not None
+                assert self._scheduler is not None
                 self._check_epoch(frame)
-                self._first_stage.answered(frame.step, decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]))
+                self._scheduler.answered(frame.step, decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]))
         except ProtocolError as error:
             channel.end(f"the peer sent an invalid frame: {error}")
             if channel.role != "origin":
@@ -406,7 +352,7 @@ class SeatLoop:
     def _receive_record(self, channel: Channel, frame: Frame) -> None:
         record = ORIGIN_RECORDS.decode(frame.control, MAX_RECORD_BYTES)
         if isinstance(record, OpenSession | AskLayout):
-            if self._first_stage is None or not self._has_all_channels or self._broken:
+            if self._scheduler is None or not self._neighbours.is_complete or self._broken:
                 code = "peer_lost" if self._broken else "refused"
                 what = (
                     self._broken
@@ -414,12 +360,13 @@ class SeatLoop:
                 )
                 send_record(channel, SessionFailed(record.session_id, code, what[:2048]))
             elif isinstance(record, OpenSession):
-                self._first_stage.open(record, channel)
+                self._scheduler.open(record, channel)
             else:
-                self._first_stage.send_layout(record, channel)
+                send_record(channel, self._scheduler.images.layout(record))
+                self._scheduler.was_busy()
         elif isinstance(record, ImageFile):
-            if self._first_stage is not None:
-                self._first_stage.images.arrived(record, channel)
+            if self._scheduler is not None:
+                self._scheduler.images.arrived(record, channel)
         elif isinstance(record, UseGrammar):
             if self._last_stage is not None and not self._broken:
                 self._last_stage.use_grammar(channel.peer, record)
@@ -427,20 +374,17 @@ class SeatLoop:
                 what = self._broken or f"seat {self._load.seat_index} is not the last one"
                 send_record(channel, SessionFailed(record.session_id, "refused", what[:2048]))
         elif isinstance(record, CancelSession):
-            if self._first_stage is not None and not self._broken:
-                self._first_stage.cancel(record.session_id, channel)
+            if self._scheduler is not None and not self._broken:
+                self._scheduler.cancel(record.session_id, channel)
             if self._last_stage is not None:
                 self._last_stage.cancel(channel.peer, record.session_id)
 
     def _receive_step(self, frame: Frame) -> None:
         self._check_epoch(frame)
-        if not self._has_all_channels:
+        if not self._neighbours.is_complete:
             self._early.append(frame)
             return
-        if frame.kind == FrameKind.RING:
-            if self._engine_hop is None:
-                raise ProtocolError("a step over MLX's ring", expected="steps over this channel")
-            frame = self._engine_hop.receive(frame)
+        frame = self._neighbours.receive_step(frame)
         if frame.step != self._step + 1:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
@@ -455,30 +399,32 @@ class SeatLoop:
 
     # --- steps ----------------------------------------------------------------------------------
 
-    def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
+    def _run_step(self, scheduler: Scheduler, action: RunStep) -> None:
         """Run a step of this seat's own scheduler."""
+        step, control = action.step, action.control
+        tokens = self._stepper.token_array(action.token_ids) if action.token_ids else None
         self._count_sessions()  # in a tensor group, the step waits for other ranks, which may have stopped
         self._begin_step(control)
         if self._is_alone:
             self._compute(step, control, tokens, (), b"", ())
         else:
             encoded, tensors = encode(control), () if tokens is None else self._stepper.to_tensors([tokens])
-            self._send_step(self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors))
+            self._neighbours.send_step(
+                self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors)
+            )
             self._compute(step, control, tokens, (), encoded, tensors)
+        scheduler.sent()
+
+    def _run_ahead(self, scheduler: Scheduler, control: StepControl, tokens: Array) -> None:
+        """Submit the decode step after `control`, whose `tokens` are being sampled."""
+        if scheduler.may_run_ahead(control) and self._stepper.run_ahead(control, tokens):
+            scheduler.ran_ahead(control)
 
     def _begin_step(self, control: StepControl) -> None:
         progress = self._progress
         if control.recalls or control.restore:
             self._stepper.token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
         progress.begin_step(_tokens_of(control) if self._stepper.computes(control) else 0, control.context_tokens)
-
-    def _send_step(self, seats: Sequence[int], frame: Frame) -> None:
-        for seat in seats:
-            channel = self._seat_channels[f"steps to {seat}"]
-            if self._engine_hop:
-                self._engine_hop.send(channel, frame)
-            else:
-                channel.send(frame)
 
     def _compute(
         self,
@@ -490,7 +436,7 @@ class SeatLoop:
         token_tensor: tuple[Tensor, ...],
     ) -> None:
         """Run the layers and send the result to the next stage, or the answer to the first one."""
-        with self._engine_channel.step() if self._engine_channel and not self._engine_hop else nullcontext():
+        with self._neighbours.step():
             forwarded, outputs = self._stepper.step(control, tokens, carried)
         if forwarded is not control:
             encoded = encode(forwarded)
@@ -501,14 +447,14 @@ class SeatLoop:
             if self._watch and len({count for _, _, count in control.rows}) == 1:  # padding may be NaN
                 self._watch.check(activations, lambda: self._stepper.to_tensors(carried))
             frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
-            self._send_step(self._following, frame)
-        elif self._first_stage is not None:
-            self._first_stage.answered(step, self._finish(self._last_stage, forwarded, tokens, outputs, carried))
+            self._neighbours.send_step(self._following, frame)
+        elif self._scheduler is not None:
+            self._scheduler.answered(step, self._finish(self._last_stage, forwarded, tokens, outputs, carried))
         else:
             self._held = []
             try:
                 answer = self._finish(self._last_stage, forwarded, tokens, outputs, carried)
-                self._seat_channels["answers out"].send(Frame(FrameKind.ANSWER, self._load.epoch, step, encode(answer)))
+                self._neighbours.send_answer(Frame(FrameKind.ANSWER, self._load.epoch, step, encode(answer)))
             finally:
                 held, self._held = self._held, None
                 for channel, record in held:
@@ -528,7 +474,7 @@ class SeatLoop:
 
         def goes_on() -> bool:
             progress.begin_step(0)
-            return self._now() < deadline and self._end_of_epoch() is None
+            return self._now() < deadline and self._neighbours.end_of_epoch() is None
 
         progress.begin_step(0)
         progress.restoring_bytes = max(1, self._stepper.sessions.cache_bytes(max(restore.positions)))
@@ -543,7 +489,7 @@ class SeatLoop:
             if self._watch:
                 self._watch.check(self._stepper.to_tensors([outputs]), lambda: self._stepper.to_tensors(carried))
 
-        run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
+        run_ahead = partial(self._run_ahead, self._scheduler, control) if self._scheduler and self._is_alone else None
         answer = last_stage.finish_step(
             control, [] if tokens is None else tokens.tolist(), outputs, run_ahead, check_logits
         )
@@ -566,8 +512,8 @@ class SeatLoop:
             del self._origin_channels[channel.peer]
             if self._last_stage is not None:
                 self._last_stage.origin_lost(channel.peer)
-        if self._first_stage is not None and not self._broken:
-            self._first_stage.origin_lost(channel)
+        if self._scheduler is not None and not self._broken:
+            self._scheduler.origin_lost(channel)
 
     def _break(self, error: PipelineBroken) -> None:
         """End every session: the instance cannot continue."""
@@ -580,19 +526,17 @@ class SeatLoop:
         self._drop_sessions(self._broken)
         if error.unanswered:
             self._sleep(REASON_FIRST_SECONDS)
-        for channel in self._seat_channels.values():
-            channel.end("the pipeline is broken")
-        if self._engine_channel:
-            self._engine_channel.close("the pipeline is broken")
+        self._neighbours.close_channels("the pipeline is broken")
+        self._neighbours.close_engine_channel("the pipeline is broken")
         self._stepper.keep_sessions()  # last, because it takes some milliseconds
 
     def _drop_sessions(self, why: str) -> None:
-        for part in (self._first_stage, self._last_stage):
+        for part in (self._scheduler, self._last_stage):
             if part is not None:
                 part.fail_all("peer_lost", why[:2048])
-        if self._first_stage is not None:
+        if self._scheduler is not None:
             # Steps in flight will never be answered: start with an empty scheduler.
-            self._first_stage = self._new_scheduler()
+            self._scheduler = self._new_scheduler()
         self._progress.busy_since = None
         self._refreshed_at = 0.0
 
@@ -614,9 +558,9 @@ class SeatLoop:
 
     def _count_sessions(self) -> None:
         progress = self._progress
-        if self._first_stage is not None:
-            progress.sessions, progress.waiting = self._first_stage.running, self._first_stage.waiting
-            progress.micro_batches = self._first_stage.micro_batches
+        if self._scheduler is not None:
+            progress.sessions, progress.waiting = self._scheduler.running, self._scheduler.waiting
+            progress.micro_batches = self._scheduler.micro_batches
         elif self._last_stage is not None:
             progress.sessions = self._last_stage.sessions
         else:

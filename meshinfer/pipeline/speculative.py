@@ -13,8 +13,10 @@ from dataclasses import replace
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import Drafter, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.pending_steps import PendingStep
 from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS
 from meshinfer.wire.records import OpenSession
+from meshinfer.wire.steps import StepAnswer, StepControl
 
 READ_TOKENS = 16
 """Least number of tokens that it prefills at once, if there are as many."""
@@ -27,11 +29,48 @@ LEAST_READ = 8
 """Fewer are prefilled together with the next draft, so that the time of steps can be measured in between."""
 
 
-class Drafting:
+class DraftSource:
+    """What the scheduler needs of a model that drafts tokens. This base class stands for an instance without one."""
+
+    has_model = False
+
+    def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
+        """Add the source's work on other stages to a step of the only session, whose text has `known_tokens` so far."""
+        del known_tokens
+        return control
+
+    def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether the source may compute on this stage before the session's next step."""
+        del session, tokens
+        return False
+
+    def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether enough of the session's text is uncached for `read`."""
+        del session, tokens
+        return False
+
+    def read(self, session: int, tokens: Sequence[int]) -> bool:
+        """Prefill a part of the session's text, if the source `is_behind`. Returns whether it did."""
+        del session, tokens
+        return False
+
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
+        del session, record, tokens
+        return ()
+
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+        """A step that samples was answered; after `seconds`, if that time is typical."""
+        del step, answer, seconds, after_rollback
+
+
+class Drafting(DraftSource):
     """The draft model of an instance, and the session that it follows.
 
     `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
     """
+
+    has_model = True
 
     def __init__(self, draft: Drafter, *, is_alone: bool) -> None:
         draft.forget()
@@ -43,14 +82,16 @@ class Drafting:
         self._in_flight = 0
         """Number of its draft tokens in the step in flight."""
 
-    def read(self, session: int, tokens: Sequence[int]) -> bool:
-        """Prefill a part of the session's text, if enough of it is uncached. Returns whether it did."""
+    def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
         if self._in_flight:  # its KV cache has these draft tokens, which may be accepted
             return False
         self._follow(session)
         if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) < LEAST_READ:
             return False
-        if not self._draft.can_follow(tokens, MOST_DRAFTED):
+        return self._draft.can_follow(tokens, MOST_DRAFTED)
+
+    def read(self, session: int, tokens: Sequence[int]) -> bool:
+        if not self.is_behind(session, tokens):
             return False
         began = time.perf_counter()
         self._draft.prefill(tokens[:-1], self._chunk_tokens)  # the last one is needed for the first draft token
@@ -62,7 +103,6 @@ class Drafting:
         return True
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
-        """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
         if self._is_alone and self.read(session, tokens):
             return ()
         self._follow(session)
@@ -91,9 +131,12 @@ class Drafting:
         return drafted
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
-        """Whether the draft model may prefill or draft for the session's next step."""
         self._follow(session)
         return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
+
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+        if step.is_decode:
+            self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
 
     def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""

@@ -21,11 +21,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Array, EngineStage, Features, SequenceCache
+from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.engine.interface import Array, EngineChannel, EngineStage, Features, SequenceCache
+from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.block_queue import BlockQueue
 from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.block_writer import BlockWriter
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.feature_cache import FeatureCache
 from meshinfer.pipeline.image_positions import hit_end, indivisible, step_tokens
@@ -33,6 +36,7 @@ from meshinfer.pipeline.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
+from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.images import MAX_BIDIRECTIONAL_TOKENS, PromptImage, check_ids
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
@@ -114,6 +118,31 @@ class PipelineStage(EngineStage):
         self.resize(max_rows, context_tokens)
         self._count_cache_sizes()
         self.sessions.evict_to_fit()
+
+    def open_channel(
+        self,
+        kind: ChannelKind,
+        rank: int,
+        others: Sequence[Channel],
+        exchange: RankExchange,
+        progress: RunnerCounters,
+        check: Callable[[], None],
+    ) -> EngineChannel:
+        """Connect to `others` over a transport of the engine's own. All of them call this at the same time.
+
+        Args:
+            kind: the transport.
+            rank: of this seat among them.
+            others: the TLS channels to the other seats, in their order.
+            exchange: the same channels, to agree on addresses.
+            progress: learns when this seat waits for others.
+            check: called while a step is late. Raises PipelineBroken if waiting is useless.
+
+        Raises:
+            PipelineBroken: one of them cannot.
+        """
+        del rank, others, exchange, progress, check
+        raise BadInput(f"this engine has no channel {kind!r}", do="load the model without --channel")
 
     def keep_sessions(self) -> None:
         """The epoch is over: move the KV caches of running sessions to the prefix cache."""

@@ -11,10 +11,12 @@ from bisect import insort_left, insort_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.image_positions import check_prompt
+from meshinfer.pipeline.resume import ResumedSession
 from meshinfer.planning.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
@@ -24,6 +26,9 @@ MAX_WAITING = 64
 MAX_WAITING_RESUMED = 4 * MAX_WAITING
 """The same limit for resumed sessions: all that ran and waited here, and those of three lost instances of the model. Their
 origins retry until their deadline, so this only bounds memory: some 40 bytes per token."""
+
+SessionPhase = Literal["waiting", "prefilling", "decoding"] | ResumedSession
+"""Only `pipeline.admission` changes it. Resuming has a state of its own."""
 
 
 @dataclass(eq=False, slots=True)
@@ -45,6 +50,7 @@ class ScheduledSession:
     """The progress that its origin was told last."""
     snapshots: tuple[int, ...] = ()
     """The positions at which the stages take snapshots of it. Set when it is admitted."""
+    phase: SessionPhase = "waiting"
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """What it needs of the KV pool, with `held_tokens` in its cache."""

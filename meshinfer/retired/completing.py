@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshinfer.pipeline.prefix_cache import HOLD_SECONDS, SessionTable
-from meshinfer.pipeline.scheduler import FirstStage
+from meshinfer.pipeline.scheduler import Scheduler
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.wire.frames import Frame
 
@@ -18,7 +18,7 @@ def kept_sequences(self: SessionTable[Any], most: int) -> tuple[tuple[int, ...],
     return tuple(tuple(kept.tokens) for kept in self.entries[-1 : -most - 1 : -1])
 
 
-def complete_kept(self: FirstStage) -> None:
+def complete_kept(self: Scheduler) -> None:
     """Does nothing: a stage gets what it lacks when a session needs it."""
     del self
 

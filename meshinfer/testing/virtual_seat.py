@@ -15,7 +15,7 @@ from typing import Any, Self, cast
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface import Array, FrameSender
 from meshinfer.pipeline.all_reduce import PATIENCE_SECONDS, WAIT_SECONDS
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
@@ -195,7 +195,7 @@ class _Ring:
         del max_payload_bytes
         return self
 
-    def send(self, channel: Channel, frame: Frame) -> None:
+    def send(self, channel: FrameSender, frame: Frame) -> None:
         channel.send(frame)
 
     def receive(self, notice: Frame) -> Frame:

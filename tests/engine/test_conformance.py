@@ -26,10 +26,11 @@ from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.prompt_lookup import PromptLookup
-from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_engine import ExactEngine
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling

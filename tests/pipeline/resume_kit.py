@@ -19,7 +19,8 @@ from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Frame

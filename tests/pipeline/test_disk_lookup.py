@@ -16,14 +16,15 @@ from meshinfer.base.errors import OutOfMemory, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.caches.blocks import BLOCK_TOKENS, BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore
+from meshinfer.pipeline.admission import LONG_PROMPT_TOKENS
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.pending_steps import PendingSteps
 from meshinfer.pipeline.resume import MOST_READ_SECONDS, plan_restoring, plan_resuming
-from meshinfer.pipeline.scheduler import LONG_PROMPT_TOKENS, FirstStage
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_engine import ExactStage
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.records import Sampling

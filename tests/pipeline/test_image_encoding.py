@@ -16,9 +16,10 @@ from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.feature_cache import LEAST_BYTES, FeatureCache
 from meshinfer.pipeline.image_positions import LEAST_HIT_TOKENS
 from meshinfer.pipeline.prompt_lookup import PromptLookup
-from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_images import ExactEncoder, exact_image, exact_prompt
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.images import FIRST_IMAGE_ID, MAX_BIDIRECTIONAL_TOKENS, Image
 from meshinfer.wire.records import RUNNER_RECORDS, ImageFile, ImageWanted, OpenSession, Sampling, SessionFailed

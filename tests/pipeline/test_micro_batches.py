@@ -16,8 +16,8 @@ from meshinfer.pipeline.batching import Forward
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.retired.batching import RotatingMicroBatches
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.resume_kit import CONCURRENCY, FragilePipeline, Loss, Origin, wanted

@@ -22,8 +22,8 @@ from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.resume import plan_resuming
-from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.pipeline.waiting_sessions import MAX_WAITING, MAX_WAITING_RESUMED
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.frames import Frame, Tensor, TensorSpec
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, RunnerRecord, Sampling, SessionFailed
 from meshinfer.wire.steps import Kept, SessionStart, StepControl
@@ -357,7 +357,7 @@ def test_full_queue_still_accepts_resumed_sessions():
         head.open(replace(begun, session_id=SessionId(f"{1000 + number:032x}"), emitted=1, resumed=True), channel)
     assert head.waiting == MAX_WAITING_RESUMED, "also what has begun is bounded"
     assert len(heard) == 1 + MAX_WAITING
-    assert [session.record.emitted for session in head._waiting][: CONCURRENCY + 1] == [1] * (CONCURRENCY + 1)
+    assert [session.record.emitted for session in head.sessions][: CONCURRENCY + 1] == [1] * (CONCURRENCY + 1)
 
 
 # --- invalid steps and mutations ------------------------------------------------------------------

@@ -159,7 +159,7 @@ def test_preempted_sessions_continue_with_the_same_tokens(monkeypatch: pytest.Mo
     records = tuple(wanted(number, [number] * 5, 190, SEEDED) for number in (1, 2))
     draft_partly_right(monkeypatch, records, answers := plain("lfm2", *records))
     instance = Instance("lfm2", [False], context=150, concurrency=2, micro_batches=2)
-    with caplog.at_level("INFO", "meshinfer.pipeline.scheduler"):
+    with caplog.at_level("INFO", "meshinfer.pipeline.admission"):
         assert instance.run(*records) == answers
     assert "is preempted" in caplog.text
 

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import patch
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
-from meshinfer.pipeline import scheduler as first_stage
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.prefix_cache import SessionTable
+from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, Sampling
@@ -104,28 +102,22 @@ class TimedPipeline:
             feature_cache=None,
             token_array=list,
         )
-        self._first_stage = first_stage.FirstStage(load, stepper, self._run_step, self._wait)
+        self._first_stage = FirstStage(load, stepper, self._run_step, self._wait, lambda: self.now)
         self._first_stage.expect(times.prompt_token_seconds / stages)
 
     def run(self, requests: Sequence[tuple[float, int, int]]) -> list[list[float]]:
         """Answer requests of (time of arrival, prompt tokens, answer tokens). Returns the times of each one's tokens."""
         waiting = sorted(enumerate(requests), key=lambda numbered: numbered[1][0])
-        with self._clock():
-            while waiting or self._first_stage.has_work:
-                if not self._first_stage.has_work:
-                    self.now = max(self.now, waiting[0][1][0])
-                while waiting and waiting[0][1][0] <= self.now:
-                    number, (_, prompt, answer) = waiting.pop(0)
-                    self._open(SessionId(f"{number:032x}"), prompt, answer)
-                self._deliver(self.now)
-                if self._first_stage.has_work:
-                    self._first_stage.turn()
+        while waiting or self._first_stage.has_work:
+            if not self._first_stage.has_work:
+                self.now = max(self.now, waiting[0][1][0])
+            while waiting and waiting[0][1][0] <= self.now:
+                number, (_, prompt, answer) = waiting.pop(0)
+                self._open(SessionId(f"{number:032x}"), prompt, answer)
+            self._deliver(self.now)
+            if self._first_stage.has_work:
+                self._first_stage.turn()
         return [self.token_times[SessionId(f"{number:032x}")] for number in range(len(requests))]
-
-    @contextmanager
-    def _clock(self) -> Generator[None]:
-        with patch.object(first_stage, "time", SimpleNamespace(monotonic=lambda: self.now)):
-            yield
 
     def _open(self, session_id: SessionId, prompt: int, answer: int) -> None:
         self.token_times[session_id] = []

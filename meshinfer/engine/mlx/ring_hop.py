@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.interface import FrameSender
 from meshinfer.engine.mlx.buffers import from_bytes, to_bytes
-from meshinfer.pipeline.channel import Channel
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, TensorSpec, encode_frame
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class RingHop:
         self._sums = sums
         self._max_payload_bytes = max_payload_bytes
 
-    def send(self, channel: Channel, frame: Frame) -> None:
+    def send(self, channel: FrameSender, frame: Frame) -> None:
         """Send `frame` to the next stage, to which `channel` leads. Returns when MLX has handed it to the system.
 
         Raises:
