@@ -48,6 +48,8 @@ ANSWER_SECONDS = 60.0
 """Time limit for listing the devices. It takes about a second, and a few more for each GPU that sleeps."""
 START_SECONDS = 20.0
 """How long the agent waits for the list before it serves requests. Raising it delays the start if a driver hangs."""
+_RETRY_SECONDS = 30.0
+"""Until a failed listing is repeated: a busy laptop can miss the time limit. It doubles, because a broken driver stays broken."""
 _TRIALS_SECONDS = 15.0
 """How long the CPU waits to be offered with the GPUs. A model that is loaded before their trials end does not use them."""
 RAM_SECONDS = 20.0
@@ -153,6 +155,7 @@ class NodeDevices:
         self._used_at: dict[str, float] = {}
         """When each GPU was last seen with a seat."""
         self._gpus_read_at = self._ram_read_at = -math.inf
+        self._retry_seconds = _RETRY_SECONDS
         self._listed = trio.Event()
 
     async def wait_until_listed(self) -> None:
@@ -254,8 +257,15 @@ class NodeDevices:
         return await trio.to_thread.run_sync(self._ports.build) if is_offered else ""
 
     async def _follow_memory(self, build: str) -> None:
-        """Returns when another build is installed."""
+        """Returns when another build is installed, or when a listing that has failed works."""
+        retry_at = trio.current_time() + self._retry_seconds
         while await self._read_build() == build:
+            if "" in self._warnings and trio.current_time() >= retry_at:
+                self._retry_seconds *= 2
+                with suppress(MeshinferError):
+                    await self._ports.ask(not self._chosen)
+                    return
+                retry_at = trio.current_time() + self._retry_seconds
             if self._idle_gpus() and trio.current_time() >= self._gpus_read_at + GPU_SECONDS:
                 await self._read_gpus()
             if trio.current_time() >= self._ram_read_at + RAM_SECONDS:

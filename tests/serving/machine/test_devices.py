@@ -212,6 +212,19 @@ async def test_a_library_that_does_not_load_is_not_offered(caplog: pytest.LogCap
     assert "libcuda.so.1" in caplog.text
 
 
+@pytest.mark.parametrize("error", ["cpu_error", "gpu_error"])
+async def test_a_failed_listing_is_repeated(error: str, autojump_clock: MockClock) -> None:
+    machine = Machine()
+    setattr(machine, error, "it did not respond within 60 s")
+    async with machine.running():
+        await trio.sleep(60)
+        assert RADEON.device_id not in machine.offered
+        setattr(machine, error, "")
+        await trio.sleep(60)
+        assert set(machine.offered) == {RADEON.device_id, "CPU"}
+        assert not machine.card.device_faults
+
+
 @pytest.mark.parametrize(("limit", "gpu", "ram"), [({}, 9, 18), ({"memory_limit_bytes": 12 * GIB}, 9, 12), ({"memory_limit_share": 0.25}, 4, 8)])  # fmt: skip
 async def test_the_memory_limit_bounds_each_pool(limit: dict[str, float], gpu: int, ram: int) -> None:
     machine = Machine(found=(CUDA, RADEON, CPU), rules=ON_FIRST)
