@@ -364,6 +364,7 @@ RENAMED = {
     "testing.chaos_simulation:MEET_SECONDS": "testing.witness:MEET_SECONDS",
     "testing.chaos_simulation:NODE_BYTES": "testing.witness:NODE_BYTES",
     "testing.chaos_simulation:SPEED": "testing.witness:SPEED",
+    "testing.chaos_simulation:at_once": "testing.cluster:at_once",
     "testing.chaos_simulation:replays": "testing.witness:replays",
     "testing.chaos_simulation:StepWitness": "testing.witness:StepWitness",
     "testing.chaos_simulation:come_to_rest": "testing.witness:come_to_rest",
