@@ -11,7 +11,8 @@ from meshinfer.planning.engines import BOTH, IDEFICS_TYPES, MLX_ALONE, Engines, 
 from meshinfer.planning.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.preview_texts import names, takes, verb
+from meshinfer.planning.plan_texts import takes
+from meshinfer.planning.preview_texts import names, verb
 from meshinfer.planning.stage_speeds import layer_runs
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology

@@ -9,7 +9,7 @@ from itertools import pairwise, permutations
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
-from meshinfer.planning import engine_texts, preview_texts, vision
+from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
@@ -323,7 +323,7 @@ def plan_from(
         topology_digest=topology.digest,
         predicted_hop_seconds=sum(hop.seconds for hop in prediction.hops)
         + sum(stage.link_seconds for stage in prediction.stages),
-        binds=preview_texts.binds(topology, memory, prediction),
+        binds=plan_texts.binds(topology, memory, prediction),
         reason=reason,
         prediction=prediction,
     )

@@ -42,7 +42,7 @@ from math import fsum
 from operator import attrgetter
 from typing import get_args
 
-from meshinfer.planning import engine_texts, preview_texts, vision
+from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.embedders import plan_embedder
@@ -308,7 +308,7 @@ def _search(
     kept = running and _kept(running, plans, topology, card, workload, prefill_chunk_tokens)
     if kept:
         plans = [kept, *(each for each in plans if each.placement != kept.placement)][:MAX_PLANS]
-    reasons = preview_texts.reasons(topology, card, plans, too_small, constraints, is_running=bool(kept))
+    reasons = plan_texts.reasons(topology, card, plans, too_small, constraints, is_running=bool(kept))
     return Preview(
         tuple(replace(each, reason=reason) for each, reason in zip(plans, reasons, strict=True)),
         tuple(too_small + refusals)[:64],
@@ -402,7 +402,7 @@ def _best_encoding(previews: Sequence[Preview]) -> Preview:
             chosen = each
     best = chosen.plans[0]
     others = [
-        replace(each.plans[0], reason=preview_texts.other_encoding(best, each.plans[0]))
+        replace(each.plans[0], reason=plan_texts.other_encoding(best, each.plans[0]))
         for each in found
         if each.plans[0].placement.activations != best.placement.activations
     ]

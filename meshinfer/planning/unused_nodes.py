@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes
-from meshinfer.planning import preview_texts
+from meshinfer.planning import plan_texts, preview_texts
 from meshinfer.planning.balanced_cuts import balanced_cuts
 from meshinfer.planning.downloads import Fetch, fetches
 from meshinfer.planning.exact_cuts import with_exact_cuts
@@ -67,7 +67,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
             with_it = predict_placement(
                 placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens
             )
-            out.append(preview_texts.declined(problem.topology, problem.nodes[index], chosen.prediction, with_it))
+            out.append(plan_texts.declined(problem.topology, problem.nodes[index], chosen.prediction, with_it))
     return tuple(out)
 
 
