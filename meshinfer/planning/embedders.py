@@ -15,9 +15,8 @@ from meshinfer.planning.engines import BOTH, engines_on
 from meshinfer.planning.llama_memory import llama_devices
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pipelines import MAX_PLANS
 from meshinfer.planning.placement_check import embedder_plan
-from meshinfer.planning.plan import Plan, Preview, Refusal, SeatMemory
+from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.preview_texts import embedder_too_large, name, refusal
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard

@@ -15,8 +15,7 @@ from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engines import BOTH, free_for
 from meshinfer.planning.measured import gpus_beside_cpu, has_device_speeds, has_speeds
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pipelines import MAX_PLANS
-from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.plan import MAX_PLANS, Plan, Preview
 from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.stage_speeds import layer_runs
 from meshinfer.planning.workload import Constraints, Workload

@@ -11,6 +11,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.planning.downloads import as_if_everywhere
 from meshinfer.planning.engines import free_for
+from meshinfer.planning.fallbacks import with_last_resorts
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
@@ -36,12 +37,12 @@ class PlacedModel:
 
     @property
     def last_resort(self) -> tuple[Workload, Constraints]:
-        """The least with which a request has it placed: one short session, in 8 bits unless a user chose the format."""
+        """The least with which a request has it placed: one short session, and all last resorts."""
         old = self.placement
         context_tokens = old.context_tokens if old.embedder else min(old.context_tokens, CONTEXT_STEP)
-        disk_experts = "now" if old.allows_disk_experts else ""
-        constraints = Constraints(kv_cache=old.kv_cache or "auto", engine=old.forced_engine, disk_experts=disk_experts)
-        return Workload(context_tokens, 1, objective="fit"), constraints
+        disk_experts = "last" if old.allows_disk_experts else ""
+        constraints = Constraints(kv_cache=old.kv_cache, engine=old.forced_engine, disk_experts=disk_experts)
+        return Workload(context_tokens, 1, objective="fit"), with_last_resorts(constraints)
 
 
 def losses(

@@ -1,7 +1,7 @@
 """Whether a placement uses a model's multi-token prediction (MTP) head. Pure.
 
 The searches leave room for the head on the last stage, unless the model then does not fit, needs more nodes or is clearly slower
-(`planner.plan`). A placement that is posted, repaired or resized loses its head if the memory is short. So a head never makes a
+(`fallbacks`). A placement that is posted, repaired or resized loses its head if the memory is short. So a head never makes a
 placement impossible.
 """
 

@@ -17,15 +17,12 @@ from meshinfer.planning.measured import link_rates
 from meshinfer.planning.objective import picoseconds
 from meshinfer.planning.placement_check import plan_of
 from meshinfer.planning.placement_search import EXACT_NODES, Pipeline, quickest, quickest_near
-from meshinfer.planning.plan import Plan
+from meshinfer.planning.plan import MAX_PLANS, Plan
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import has_some
 from meshinfer.topology.graph import Topology
 
-MAX_PLANS = 8
-"""Number of plans that are returned as alternatives if nodes refuse a lease. If all of them fail, the topology is
-outdated and the caller should plan again."""
 LONG_PIPELINE_STAGES = 8
 """Pipelines with more stages count as long."""
 LONG_PIPELINE_PLANS = 4

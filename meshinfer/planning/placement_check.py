@@ -14,6 +14,7 @@ from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, offers
+from meshinfer.planning.fallbacks import memory_with_encoder, trimmed
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
@@ -94,13 +95,14 @@ def validate_placement(
         return refuse("build", exact_only)
     needs_images = workload is not None and workload.images
     if placement.vision or needs_images:
-        why = _why_no_encoder(placement, topology, card, prefill_chunk_tokens)
+        why = _why_no_encoder(placement, topology, card)
         if why and needs_images:
             return refuse(*why)
         placement = replace(placement, vision=not why)
-    if placement.mtp:  # adding a head would make a repair load the last stage again
-        placement = with_head(card, placement, nodes, prefill_chunk_tokens)
-    placement = with_snapshots(card, placement, nodes, prefill_chunk_tokens)
+    placement = trimmed(card, placement, nodes, prefill_chunk_tokens)
+    if needs_images and not placement.vision:
+        memory = memory_with_encoder(card, placement, nodes, prefill_chunk_tokens)
+        return refuse("memory", preview_texts.seats_too_large(topology, memory))
     memory = memory_in_turn(card, placement, nodes, prefill_chunk_tokens)
     if any(seat.shortfall_bytes for seat in memory):
         return refuse("memory", preview_texts.seats_too_large(topology, memory), memory)
@@ -194,19 +196,14 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
     return next((refused(why) for why in reasons if why), None)
 
 
-def _why_no_encoder(
-    placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int
-) -> tuple[str, str] | None:
-    """The constraint that keeps the vision encoder out of an otherwise valid placement, and its explanation."""
+def _why_no_encoder(placement: Placement, topology: Topology, card: ModelCard) -> tuple[str, str] | None:
+    """The constraint other than memory that keeps the vision encoder out of a valid placement, and its explanation."""
     nodes = [topology.by_id[node_id] for node_id in placement.node_ids]
     if why := vision.why_impossible(topology, card, nodes, nodes[:1], placement.engines):
         return "build", why
     if why := _illegal_cut(with_vision(card, wanted=True), placement):
         return "cut", why
-    tried = replace(placement, vision=True, mtp=False, snapshots=0)
-    memory = memory_in_turn(card, tried, nodes, chunk_tokens)
-    has_room = not any(seat.shortfall_bytes for seat in memory)
-    return None if has_room else ("memory", preview_texts.seats_too_large(topology, memory))
+    return None
 
 
 def _illegal_cut(card: ModelCard, placement: Placement) -> str:

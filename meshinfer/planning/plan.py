@@ -16,6 +16,10 @@ from meshinfer.topology.devices import MAIN_POOL, PoolId
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
+MAX_PLANS = 8
+"""Number of plans that are returned as alternatives if nodes refuse a lease. If all of them fail, the topology is
+outdated and the caller should plan again."""
+
 
 @dataclass(frozen=True, slots=True)
 class PoolMemory:

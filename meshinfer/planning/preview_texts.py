@@ -14,7 +14,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_layers
 from meshinfer.planning.all_reduce import can_add_up, machine_of
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Refusal, SeatMemory
+from meshinfer.planning.plan import Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
@@ -39,6 +39,11 @@ def refusal(
         explanation=clip(explanation, 2048),
         memory=tuple(memory)[:256],
     )
+
+
+def refused(constraint: str, explanation: str) -> Preview:
+    """A preview that has only this refusal."""
+    return Preview((), (refusal(constraint, explanation),))
 
 
 def name(topology: Topology, node_id: NodeId) -> str:

@@ -73,10 +73,10 @@ class Constraints:
     """Only this engine."""
     disk_experts: Literal["", "last", "now"] = ""
     """Whether experts may stay on the disk. `now`: if the model does not fit otherwise. `last`: not in this attempt; it becomes
-    `now` when smaller pools, evictions and 8 bits have not helped (`eviction.last_resorts`)."""
+    `now` when smaller pools, evictions and 8 bits have not helped (`fallbacks`)."""
 
     def with_kv_choice(self, choice: KvChoice) -> Constraints:
-        """With a user's choice. For `auto`, smaller pools and evictions are tried before 8 bits (`eviction.in_8_bits`)."""
+        """With a user's choice. For `auto`, smaller pools and evictions are tried before 8 bits (`fallbacks`)."""
         return replace(self, kv_cache="" if choice == "auto" else choice)
 
     @classmethod

@@ -14,7 +14,9 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.planning.pool_sizes import pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.serving.placement.remembered_loads import FILE_NAME
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
@@ -194,6 +196,23 @@ def test_a_preview_and_a_load_count_on_eviction() -> None:
         await cluster.until(lambda: loaded(node) == {B})
 
     simulate(cluster_of(), scenario, 1)
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "pool_tokens", "evicts"), [(110, 4096, ()), (80, 2048, ()), (72, 4096, (A,)), (40, 1024, (A,))]
+)
+def test_a_preview_gives_up_what_a_request_does(memory_mib: int, pool_tokens: int, evicts: tuple[ModelId, ...]) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,), workload = cluster.nodes, Workload(2048, 4)
+        await ask(cluster, node, A)
+        asks = [Place(B, each, Constraints()) for each in pool_sizes(workload, 1, 2048)]
+        chosen, preview = await preview_first(asks, node.serving.planner_client.eviction.preview)
+        assert (chosen.workload.pool_tokens, preview.evicts) == (pool_tokens, evicts)
+        await cluster.ask(node, cluster.request((1,), 1, model_id=B, workload=workload))
+        assert preview.plans[0].placement in [each.placement for each in node.instances()]
+        assert loaded(node) == {A, B} - {*evicts}
+
+    simulate(cluster_of(memory_mib * MIB), scenario, 1)
 
 
 async def load(cluster: Cluster, node: SimNode, model_id: ModelId) -> None:

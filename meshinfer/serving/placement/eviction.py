@@ -16,8 +16,7 @@ A pinned model is never evicted, but its KV cache pool shrinks on the same seats
 
 Extra instances of an embedder count as free memory, even if they are busy or pinned: the others take over their work.
 
-If nothing fits even without the other models, all is tried again with the KV cache in 8 bits, unless a user chose its format.
-Last, experts stay on the disk if a user has allowed it.
+`planning.fallbacks` says what is tried before and after evictions. Placing and previews walk the same steps (`_ladders`).
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
@@ -33,6 +32,7 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
+from meshinfer.planning.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import with_pool
 from meshinfer.planning.workload import Constraints, Workload
@@ -88,42 +88,64 @@ def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
 
 def in_8_bits(asks: Sequence[Place]) -> list[Place]:
     """Those of `asks` that leave the KV format open, each with the permission to use 8 bits."""
-    return [
-        replace(ask, constraints=replace(ask.constraints, kv_cache="auto"))
-        for ask in asks
-        if ask.placement is None and not ask.constraints.kv_cache
-    ]
+    return _permitted(asks, permit_8_bits)
 
 
 def last_resorts(asks: Sequence[Place]) -> list[Place]:
-    """What to try next if none of `asks` fits even after evictions: 8 bits, then experts on the disk. Empty after both."""
-    return in_8_bits(asks) or [
-        replace(ask, constraints=replace(ask.constraints, disk_experts="now"))
+    """`asks` with the next last resort that applies to them. Empty if none is left."""
+    return next(filter(None, (_permitted(asks, permit) for permit in last_resort_permits())), [])
+
+
+def _permitted(asks: Sequence[Place], permit: Permit) -> list[Place]:
+    return [
+        replace(ask, constraints=wider)
         for ask in asks
-        if ask.placement is None and ask.constraints.disk_experts == "last"
+        if ask.placement is None and (wider := permit(ask.constraints)) != ask.constraints
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class _Ladder:
+    """Requests that differ only in their memory, in the steps of `fallbacks.pool_steps`."""
+
+    asks: Sequence[Place]
+    sparing: int | None = None
+
+    @property
+    def in_free_memory(self) -> Sequence[Place]:
+        """Those to try before any eviction."""
+        return pool_steps(self.asks, self.sparing, evicts=False)[-1]
+
+    @property
+    def evicting_steps(self) -> list[Sequence[Place]]:
+        return pool_steps(self.asks, self.sparing, evicts=True)
+
+
+def _ladders(asks: Sequence[Place], sparing: int | None = None) -> list[_Ladder]:
+    """All that is tried for `asks`: they themselves, and then with one more last resort each time."""
+    return [_Ladder(asks, sparing), *_ladders(last_resorts(asks), sparing)] if asks else []
 
 
 async def preview_first(
     asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
 ) -> tuple[Place, Preview]:
-    """The one of `asks` to load, with its preview: the dry run of `Eviction.place_first`.
+    """The one of `asks` that a user's load places, with its preview. Within a step, that which evicts the fewest models.
 
     If none fits, the result is the refusal of the smallest pool that holds one usual context.
     """
-    sparing = sparing_count(asks, asks[0].workload.context_tokens)
-    previews: list[tuple[Place, Preview]] = []
-    for ask in asks:
-        if len(previews) >= sparing and any(preview.plans for _, preview in previews):
-            break
-        preview = await preview_of(ask)
-        if preview.plans and not preview.evicts:
-            return ask, preview
-        previews.append((ask, preview))
-    possible = [each for each in previews if each[1].plans]
-    if not possible and (smaller := last_resorts(asks)):
-        return await preview_first(smaller, preview_of)
-    return min(possible, key=lambda each: len(each[1].evicts), default=previews[sparing - 1])
+    ladders = _ladders(asks, sparing_count(asks, asks[0].workload.context_tokens))
+    previews: dict[Place, Preview] = {}
+    for ladder in ladders:
+        for ask in ladder.in_free_memory:
+            preview = previews[ask] = await preview_of(ask)
+            if preview.plans and not preview.evicts:
+                return ask, preview
+        for step in ladder.evicting_steps:
+            previews |= {ask: await preview_of(ask) for ask in step if ask not in previews}
+            if possible := [(ask, previews[ask]) for ask in step if previews[ask].plans]:
+                return min(possible, key=lambda each: len(each[1].evicts))
+    refused = ladders[-1].in_free_memory[-1]
+    return refused, previews[refused]
 
 
 class Eviction:
@@ -154,37 +176,40 @@ class Eviction:
         Raises:
             NoRoom: none fits. MemoryInUse: one will when other models are idle.
         """
-        try:
-            return await self._place_first(asks, evicts, sparing)
-        except NoRoom:
-            if not (smaller := last_resorts(asks)) or not await self._lacks_memory(asks[-1]):
-                raise
-        return await self.place_first(smaller, evicts, sparing)
+        *earlier, last = _ladders(asks, sparing)
+        for ladder in earlier:
+            try:
+                return await self._place_first(ladder, evicts)
+            except NoRoom:
+                if not await self._lacks_memory(ladder.asks[-1]):
+                    raise
+        return await self._place_first(last, evicts)
 
     async def could_fit(self, asks: Sequence[Place]) -> bool:
         """Whether the last of `asks` has a placement after all evictions, if need be with `last_resorts`."""
-        while asks and not await self._planner.fits(asks[-1], self._evictable(asks[-1].model_id)):
-            asks = last_resorts(asks)
-        return bool(asks)
+        for ladder in _ladders(asks):
+            if await self._planner.fits(ladder.asks[-1], self._evictable(asks[-1].model_id)):
+                return True
+        return False
 
     async def _lacks_memory(self, ask: Place) -> bool:
         """Whether `ask` does not fit even after all evictions, in a mesh where `last_resorts` can help."""
         can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
         return can_help and not await self._planner.fits(ask, self._evictable(ask.model_id))
 
-    async def _place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None) -> Placed:
+    async def _place_first(self, ladder: _Ladder, evicts: bool) -> Placed:
         if not evicts:
-            return await self._first_that_fits(asks)
-        model_id = asks[0].model_id
-        await self._evict_extras(asks[:sparing])
+            return await self._first_that_fits(ladder.asks)
+        model_id = ladder.asks[0].model_id
+        await self._evict_extras(ladder.in_free_memory)
         for rounds_left in reversed(range(EVICTION_ROUNDS)):
             before = self._holders(model_id)
             try:
-                return await self._first_that_fits(asks[:sparing])
+                return await self._first_that_fits(ladder.in_free_memory)
             except NoRoom as error:
                 failure = error
             try:
-                found = await self._victims(asks, sparing)
+                found = await self._victims(ladder)
             except PinnedInTheWay as error:
                 if not (rounds_left and (oversized := self._oversized(error.instances))):
                     raise
@@ -203,7 +228,7 @@ class Eviction:
             may_evict_elsewhere = found and before and rounds_left
             if self._holders(model_id) != before or may_evict_elsewhere:
                 continue
-            shortage = None if found else await self._shortage(asks[-1])
+            shortage = None if found else await self._shortage(ladder.asks[-1])
             raise shortage or failure
         rivals = self._evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
@@ -246,17 +271,14 @@ class Eviction:
         """The instances of other models that hold memory, with their epochs."""
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
-    async def _victims(self, asks: Sequence[Place], sparing: int | None = None) -> tuple[Place, list[Instance]] | None:
-        """One of `asks` that fits after evictions, and the idle instances to evict. None if evictions do not help.
-
-        The first `sparing` of `asks` (by default all) are equally acceptable: no instance is evicted only to get a
-        larger one.
+    async def _victims(self, ladder: _Ladder) -> tuple[Place, list[Instance]] | None:
+        """The first request that fits after evictions, and the idle instances to evict. None if evictions do not help.
 
         Raises:
             MemoryInUse: one fits only without busy instances.
             PinnedInTheWay: one fits only without pinned models.
         """
-        model_id, smallest = asks[0].model_id, asks[-1]
+        model_id, smallest = ladder.asks[0].model_id, ladder.asks[-1]
         others, evictable = self._others(model_id), self._evictable(model_id)
         if not await self._planner.fits(smallest, evictable):
             if len(evictable) < len(others) and await self._planner.fits(smallest, others):
@@ -268,9 +290,9 @@ class Eviction:
             key=lambda each: (not times[each.instance_id].is_idle, -times[each.instance_id].seconds, each.sessions),
         )
         idle = [each for each in in_order if times[each.instance_id].is_idle]
-        for enough in asks[(sparing or len(asks)) - 1 :]:
+        for *larger, enough in ladder.evicting_steps:
             if (found := await self._fewest(enough, idle)) is not None:
-                for ask in asks[: asks.index(enough)]:
+                for ask in larger:
                     if await self._planner.fits(ask, found):
                         return ask, found
                 return enough, found
@@ -287,7 +309,7 @@ class Eviction:
         if preview.plans or not victims:
             return preview
         try:
-            if found := await self._victims([ask]):
+            if found := await self._victims(_Ladder([ask])):
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)

@@ -18,7 +18,8 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.planner import plan_for, validate_placement
+from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
@@ -176,9 +177,12 @@ class NextPlacements:
         `stored` has the files that the nodes really have, if `topology` has others.
         """
         chunk, kept = self._this_node.settings.prefill_chunk_tokens, running.placement if running else None
+        query = PlanQuery(
+            topology, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk, running=kept
+        )
 
         def plan_on(nodes: Topology) -> Preview:
-            return plan(nodes, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk, running=kept)
+            return plan_for(replace(query, topology=nodes))
 
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)

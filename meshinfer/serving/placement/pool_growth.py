@@ -3,9 +3,9 @@
 A larger pool is the instance's next epoch. The origin tries, in this order:
 
     1. the same seats with larger leases: the runners keep their weights and their prefix cache
-    2. the same after evicting idle models
-    3. a new placement, on any nodes and with other cuts, then the same after evicting
-    4. the same with the KV cache in 8 bits, unless a user chose its format
+    2. a new placement, on any nodes and with other cuts
+
+Each goes through `planning.fallbacks`, evictions included. Only a new placement may lose its draft model or use a last resort.
 
 For the encoder, the same steps are tried with the present pool. A smaller pool comes last, once the instance is idle.
 
@@ -101,8 +101,8 @@ class PoolGrowth:
     ) -> None:
         """Give an instance of the model a pool of at least `tokens`. Does nothing if one has it, or if there is none.
 
-        Unless it `is_needed`, only the first step is tried, and lack of memory is no error. With `images`, the instance
-        also gets the vision encoder.
+        Unless it `is_needed`, only the free memory of the same seats is used, and lack of it is no error. With `images`,
+        the instance also gets the vision encoder.
 
         Raises:
             BadInput: the model does not support that many. NoRoom, MemoryInUse: there is no memory for them.

@@ -1,0 +1,75 @@
+"""The input of the planner, as one value. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from meshinfer.planning.engines import MLX_ALONE, Engines
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, with_usable
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.problem import Problem
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement
+
+
+@dataclass(frozen=True, slots=True)
+class PlanQuery:
+    """Everything on which a plan depends. `fallbacks` searches with changed copies of it."""
+
+    topology: Topology
+    """The live nodes and their links."""
+    card: ModelCard
+    """The model. Only nodes that have its files with this digest take part."""
+    workload: Workload
+    constraints: Constraints
+    may_fetch: bool = False
+    """Also use nodes that have to fetch the files from a peer first."""
+    prefill_chunk_tokens: int = PREFILL_CHUNK_TOKENS
+    """As in the nodes' settings. The activation peak depends on it."""
+    running: Placement | None = None
+    """The loaded placement of this model. It is chosen again unless another one is better by more than `cost.HYSTERESIS`.
+    Its memory must be free in `topology`."""
+    engines: Engines = MLX_ALONE
+    """Those that seats may have in one search. The planner sets this; callers use `Constraints.engine`."""
+    snapshots: int = 0
+    """The number for which every stage leaves room in one search. The planner sets this."""
+
+    @property
+    def allowed_nodes(self) -> list[NodeCard]:
+        """The nodes that the operator has not left out."""
+        only, excluded = self.constraints.nodes, self.constraints.exclude
+        return [
+            node for node in self.topology.nodes if (not only or node.node_id in only) and node.node_id not in excluded
+        ]
+
+    def constrained(self, **changes: Any) -> PlanQuery:
+        """The query with these fields of its constraints changed."""
+        return replace(self, constraints=replace(self.constraints, **changes))
+
+    def within_memory_limits(self) -> PlanQuery:
+        """The query with each pool of the nodes reduced to the operator's limits."""
+        limits = dict(self.constraints.memory_limits)
+        if not limits:
+            return self
+
+        def limited(node: NodeCard) -> NodeCard:
+            return with_usable(node, lambda _, usable: min(usable, limits.get(node.node_id, usable)))
+
+        return replace(self, topology=Topology.of(map(limited, self.topology.nodes), self.topology.links))
+
+    def problem_on(self, nodes: Sequence[NodeCard]) -> Problem:
+        """The costs and memory of stages on `nodes`, which are sorted by id."""
+        return Problem(
+            self.topology,
+            self.card,
+            self.workload,
+            self.constraints,
+            nodes,
+            self.prefill_chunk_tokens,
+            snapshots=self.snapshots,
+            engines=self.engines,
+        )
