@@ -29,7 +29,7 @@ AHEAD = 0
 yet."""
 InstanceState = Literal["placing", "loading", "ready", "broken"]
 """See the table above. Cards of different nodes arrive in any order, so a missing seat of a live node is no failure by
-itself. If it stays missing, the nodes of the other seats cut theirs (`seats.ledger.MISSING_GRACE_SECONDS`)."""
+itself. If it stays missing, the nodes of the other seats cut theirs (`seats.held_seat.MISSING_GRACE_SECONDS`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import subprocess
 import sys
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ import pytest
 
 from meshinfer.config import Settings
 from meshinfer.planning.workload import Constraints
+from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.wire.steps import CacheOperation
 
 
@@ -188,3 +190,15 @@ def test_kept_caches_are_violations() -> None:
     readings = [SimpleNamespace(node="ada", kept_bytes=0), SimpleNamespace(node="bob", kept_bytes=5)]
 
     assert old("testing.chaos:kept_violations")(readings) == ["4: node bob keeps 5 bytes for nobody"]
+
+
+def test_a_held_seat_has_its_flags_and_flat_fields() -> None:
+    held_seat, key = old("serving.held_seat:HeldSeat"), old("serving.held_seat:SeatKey")
+    seat = held_seat(key("1f" * 8, 1, 0), Mock(), 1, 10, "loading", 5.0, 2.0, 0.5, listens=True, outlives=True)
+    assert (seat.last_progress_at, seat.progress, seat.is_loading, seat.is_superseded) == (2.0, 0.5, True, True)
+    seat.loaded, seat.sessions, seat.linked = True, 3, True
+    assert (seat.is_warm, seat.report.sessions, seat.is_connected) == (True, 3, True)
+    changed = replace(seat, sessions=4)
+    assert (changed.sessions, changed.loaded, seat.sessions) == (4, True, 3)
+    standby = held_seat.standby(key("1f" * 8, -1, 0), Mock(), {MAIN_POOL: 10}, 0.0)
+    assert (standby.is_standby, standby.state, standby.promised_bytes, standby.warm_bytes) == (True, "loading", 0, 10)

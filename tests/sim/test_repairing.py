@@ -18,7 +18,7 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
-from meshinfer.serving.seats.ledger import WARM_SECONDS
+from meshinfer.serving.seats.held_seat import WARM_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step

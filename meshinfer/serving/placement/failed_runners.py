@@ -25,7 +25,7 @@ REST_SECONDS = 0.5
 """The back-off is this times 2 to the power of the number of failures. A response in progress waits up to 8 s for a
 repair, so it survives the first two."""
 LONGEST_REST_SECONDS = 16.0
-"""Upper bound of the back-off. The other nodes keep their layers for 20 s (`seats.ledger.WARM_SECONDS`); after a longer
+"""Upper bound of the back-off. The other nodes keep their layers for 20 s (`seats.held_seat.WARM_SECONDS`); after a longer
 back-off all of them would have to load again for each attempt."""
 SERVED_SECONDS = 60.0
 """A seat that has run steps, and whose last failure is this long ago, has succeeded. This is almost four times the

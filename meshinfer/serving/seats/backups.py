@@ -27,8 +27,8 @@ from meshinfer.planning.repair import taken_over, with_warm_seats
 from meshinfer.planning.replicas import backup_node, uses_blocks
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
-from meshinfer.serving.seats.ledger import WARM_SECONDS, SeatLedger
+from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
+from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.seat_effects import SeatEffect
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.power import Battery
@@ -105,7 +105,7 @@ def next_backups(
             node = backup_node(placement, index, topology.nodes)
             if node is None or node.node_id != own_id:
                 continue
-            key = SeatKey(instance.instance_id, STANDBY, index)
+            key = SeatKey.of_standby(instance.instance_id, index)
             usable = uses_blocks(placement, seat, topology.by_id[seat.node_id], node)
             found[key] = new = Backup(placement, instance.epoch, seat, usable, now, now + SETTLE_SECONDS)
             if (old := before.get(key)) and old.is_for(placement, seat):
@@ -145,7 +145,7 @@ class Backups:
                 backup.placement.model_id,
                 backup.seat,
                 standby=standbys[key].placement.seats[key.seat_index] if key in standbys else None,
-                is_loaded=key in standbys and standbys[key].loaded,
+                is_loaded=key in standbys and standbys[key].is_warm,
                 uses_blocks=backup.uses_blocks,
                 placement=backup.placement if len(backup.placement.node_ids) == 1 else None,
             )

@@ -19,10 +19,10 @@ import trio
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.seats.held_runner import HeldRunner
-from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
+from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.runner_process import Runner
+from meshinfer.serving.seats.seat_states import ROLES
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import SeatChannel, dialled_by
@@ -106,7 +106,7 @@ class SeatChannels:
 
     async def connect(self, key: SeatKey, placement: Placement, runner: Runner) -> None:
         """Have `runner` dial the channels that its seat has to dial."""
-        if key.epoch in {AHEAD, STANDBY}:  # no other seat yet
+        if not ROLES[key.first_role].has_channels:
             return
         async with trio.open_nursery() as dialling:
             for channel in dialled_by(placement, key.seat_index):

@@ -1,102 +1,257 @@
-"""The record of one seat of this node: its promised memory, its state, and what its runner has reported.
+"""One seat of this node: how events change it, and its deadlines. Pure.
 
-Only the ledger (`serving.seats.ledger`) changes it.
+Only the ledger (`serving.seats.ledger`) sends it events. `serving.seats.seat_states` has its roles and states.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import Literal, NamedTuple
 
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, RunnerProgress, offload_seconds
+from meshinfer.serving.instances import AHEAD, Instance
+from meshinfer.serving.seats.runner_facts import RunnerFacts, SeatUsage
+from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, offload_seconds
+from meshinfer.serving.seats.seat_states import NEXT_ROLE, NEXT_STATE, ROLES, RoleTraits, SeatEvent, SeatRole
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Loaded, Loading, RunnerFailed, RunnerMessage
 
 STANDBY = -1
-"""The epoch in the key of a standby. It is below all others, so the commit of any epoch can take the runner over."""
+"""The epoch in the key of a standby."""
+_ROLE_OF_EPOCH: Mapping[int, SeatRole] = {STANDBY: "standby", AHEAD: "ahead"}
+
+FAILED_LINGER_SECONDS = 5.0
+"""How long a failed seat is announced: longer than a quiet node waits before it repeats its card (4 s in a small mesh),
+so that every origin can read the reason."""
+WARM_SECONDS = 20.0
+"""How long layers stay in memory after another seat of the instance was lost. A repair takes a few seconds. If a node
+is gone, `Settings.node_wait_seconds` is added. Raising it keeps memory from other programs."""
+AHEAD_SECONDS = 30.0
+"""How long a seat that was loaded ahead waits for its epoch. The node that is leaving has 45 s in all. If it dies
+before the hand-over is done, a repair uses these layers within a few seconds."""
+UNUSED_SECONDS = 5.0
+"""How long an instance that has had no session yet counts as busy: the request that had it placed may still be preparing its
+grammar. Without this, two such requests could evict each other's models forever."""
+MISSING_GRACE_SECONDS = 2.0
+"""How long a live node's seat may be missing from this node's view: a node repeats its card this soon after a
+change."""
 
 
 @dataclass(frozen=True, slots=True)
 class SeatKey:
-    """Identifies a seat of this node: instance, epoch and position in the placement."""
+    """Identifies a seat of this node: instance, epoch and position in the placement.
+
+    A seat that belongs to no epoch has `AHEAD` or `STANDBY` in its place. Only this class interprets those values.
+    """
 
     instance_id: InstanceId
     epoch: int
     seat_index: int
 
+    @classmethod
+    def of_standby(cls, instance_id: InstanceId, seat_index: int) -> SeatKey:
+        return cls(instance_id, STANDBY, seat_index)
+
+    @property
+    def first_role(self) -> SeatRole:
+        """The role in which the seat begins."""
+        return _ROLE_OF_EPOCH.get(self.epoch, "serving")
+
+    @property
+    def wire_epoch(self) -> int:
+        """The epoch in messages to its runner, which allow no negative one."""
+        return max(self.epoch, AHEAD)
+
+    def precedes(self, other: SeatKey) -> bool:
+        """Whether `other` is a later seat of the same instance. The order is: standby, ahead, then the epochs."""
+        return self.instance_id == other.instance_id and self.epoch < other.epoch
+
     def __str__(self) -> str:
-        epoch = "(standby)" if self.epoch == STANDBY else f"epoch {self.epoch}"
+        epoch = "(standby)" if self.first_role == "standby" else f"epoch {self.epoch}"
         return f"{self.seat_index} of instance {self.instance_id} {epoch}"
+
+
+class SeatVerdict(NamedTuple):
+    """What the ledger must do with a seat that cannot continue."""
+
+    action: Literal["drop", "cut", "fail", "kill"]
+    """`kill` fails the seat without waiting for its runner to stop."""
+    reason: str
+    error_code: str = ""
 
 
 @dataclass(slots=True)
 class HeldSeat:
-    """A seat of this node. The states are those of `serving.seats.ledger`."""
+    """A seat of this node."""
 
     key: SeatKey
     placement: Placement
     begun_epoch: int
     """The epoch at which the attempt to place its instance began; retries of that attempt use higher ones."""
     promised_bytes: int
-    """0 once the seat is cut or failed, and while it is superseded."""
     state: SeatState
     lapses_at: float
-    """leased: when the promise ends. Loaded ahead: when the wait for its epoch ends. cut: when its layers are freed.
-    failed: when the record is deleted. Unused in other states."""
-    last_progress_at: float
-    progress: float = 0.0
-    done_bytes: int = 0
-    """Bytes fetched from a peer, then bytes loaded. A load whose count does not grow has stalled."""
-    resident_bytes: int = 0
-    peak_engine_bytes: int = 0
-    peak_process_bytes: int = 0
-    sessions: int = 0
-    micro_batches: int = 0
-    step_seconds: float = 0.0
+    """When the seat is dropped, if `deadlines` limits its state or role."""
+    _: KW_ONLY
+    role: SeatRole
+    runner: RunnerFacts
+    usage: SeatUsage = field(default_factory=SeatUsage)
+    warm_bytes: int = 0
+    """Memory that its runner uses without a promise, or will use once it has loaded."""
+    pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
+    """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
+    error: str = ""
+    error_code: str = ""
     planner: NodeId | None = None
     """The node that is placing the instance. None once all seats are committed, or if this node does not know the
     planner and so would not notice its death."""
-    error: str = ""
-    error_code: str = ""
-    warm_bytes: int = 0
-    """Memory that the runner of a cut or superseded seat or of a standby uses, or will use once it has loaded. It is not
-    promised: another seat may take it."""
-    is_superseded: bool = False
-    """The seat is ready but superseded: another placement of its instance has won, and it only finishes its
-    sessions."""
     others_load: bool = False
     """Another seat of the instance has not loaded its layers yet."""
     alone_since: float | None = None
     """When another seat of the instance went missing from the view; None while all are there."""
-    is_connected: bool = False
-    """All its channels to other seats are open."""
-    listens: bool = False
-    """The runner process is up and loading."""
-    loaded: bool = False
-    watch: RunnerProgress = field(default_factory=RunnerProgress)
-    used_at: float = 0.0
-    """When it last had a session; before the first one, when it became ready."""
-    is_used: bool = False
-    """It has had a session."""
-    pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
-    """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
-    cached_tokens: int = 0
     misses_node: bool = False
     """It is cut and a node of its placement is gone, which has postponed `lapses_at`."""
 
     @classmethod
-    def standby(cls, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> HeldSeat:
-        """Once loaded, it stays `linking`. Any deletion of its instance ends it."""
+    def leased(
+        cls, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float, begun_epoch: int = 0
+    ) -> HeldSeat:
+        """A new seat that `needs` these bytes in each pool. Without `begun_epoch`, any deletion of its instance ends it."""
         further = {pool: size for pool, size in needs.items() if size and pool != MAIN_POOL}
-        return cls(key, placement, 0, 0, "loading", 0.0, now, warm_bytes=needs[MAIN_POOL], pool_bytes=further)
+        role, runner = key.first_role, RunnerFacts(now)
+        return cls(
+            key, placement, begun_epoch, needs[MAIN_POOL], "leased", 0.0, role=role, runner=runner, pool_bytes=further
+        )
+
+    # --- events ---------------------------------------------------------------------------------
+
+    def apply(self, event: SeatEvent) -> bool:
+        """Make the transition of `event`, and return whether there is one. Nothing else changes state, role or memory."""
+        state = NEXT_STATE[self.state].get(event)
+        if state is None:
+            return False
+        self.state, self.role = state, NEXT_ROLE.get((self.role, event), self.role)
+        held_bytes = 0 if state == "failed" else self.held_in(MAIN_POOL)
+        self.promised_bytes, self.warm_bytes = (0, held_bytes) if self.is_evictable else (held_bytes, 0)
+        return True
+
+    def renew(self, planner: NodeId | None, lease_seconds: float, now: float) -> None:
+        """Restart the wait for its commit, or for the epoch that it was loaded ahead of."""
+        if self.state == "leased":
+            self.lapses_at, self.planner = now + lease_seconds, planner
+        elif self.role == "ahead":
+            self.lapses_at = now + AHEAD_SECONDS
+
+    def commit(self, runner: RunnerFacts, now: float) -> None:
+        """Give the seat a new runner, or that of an earlier seat."""
+        self.runner = runner
+        self.apply("commit")
+        self._follow_runner(now)
+        if self.role == "ahead":
+            self.lapses_at = now + AHEAD_SECONDS
+
+    def cut(self, why: str, now: float) -> None:
+        """Keep the layers for the next epoch. A load continues, with the same deadline for its next progress."""
+        if self.apply("cut"):
+            self.error, self.lapses_at, self.alone_since = why[:512], now + WARM_SECONDS, None
+            self.runner, self.usage = replace(self.runner, is_connected=False), replace(self.usage, sessions=0)
+
+    def fail(self, error: str, code: str, now: float) -> None:
+        if self.apply("fail"):
+            self.error, self.error_code, self.lapses_at = error[:512], code[:32], now + FAILED_LINGER_SECONDS
+            self.runner, self.usage = replace(self.runner, resident_bytes=0), replace(self.usage, sessions=0)
+
+    def hear(self, message: RunnerMessage, now: float) -> SeatVerdict | None:
+        """Record a message of its runner."""
+        if isinstance(message, Heartbeat) and self.state == "ready":
+            self.usage = self.usage.timed(message, self.runner.watch.steps, now)
+        self.runner = replace(self.runner, watch=self.runner.watch.heard(message, now))
+        if isinstance(message, Heartbeat) and self.runner.watch.is_stuck():  # also if cut: no repair could use it
+            return SeatVerdict("kill", f"its runner has been in one step for {message.busy_seconds:.0f} s")
+        if isinstance(message, RunnerFailed):
+            what = f"{message.what}{f'; expected {message.expected}' if message.expected else ''}"
+            return SeatVerdict("fail", f"{what}. {message.do}" if message.do else what, message.code)
+        is_relevant = self.state != "cut" or isinstance(message, Loading | Loaded)
+        if not is_relevant or is_of_another_epoch(message, self.key):
+            return None
+        if isinstance(message, ChannelLost):
+            return SeatVerdict("cut", f"lost contact with seat {message.seat}: {message.reason}")
+        if isinstance(message, Heartbeat):
+            self.usage = self.usage.counted(message)
+        self.runner = self.runner.heard(message, now)
+        self._follow_runner(now)
+        return None
+
+    def _follow_runner(self, now: float) -> None:
+        if self.runner.phase == "loaded":
+            self.apply("loaded")
+        if self.runner.is_connected and self.apply("linked"):
+            self.usage = replace(self.usage, used_at=now)
+
+    def check_runner(self, now: float) -> SeatVerdict | None:
+        """Count a check that was on time (`serving.seats.runner_progress`)."""
+        if not self.has_process:
+            return None
+        self.runner = replace(self.runner, watch=self.runner.watch.checked())
+        if self.runner.watch.is_silent(now, self.silence_factor):
+            return SeatVerdict("kill", "its runner is alive but sends no heartbeats")
+        if self.is_loading and self.runner.watch.is_stalled:
+            return SeatVerdict("kill", "its runner is alive but its loading has stalled")
+        return None
+
+    def see_others(self, instance: Instance, now: float) -> None:
+        """Start the deadline for opening channels when all other seats have loaded."""
+        others_load = instance.epoch == self.key.epoch and instance.others_load(self.key.seat_index)
+        if self.others_load and not others_load and self.state == "linking":
+            self.runner = replace(self.runner, last_progress_at=now)
+        self.others_load = others_load
+
+    def wait_for_node(self, wait_seconds: float, now: float, *, is_gone: bool) -> None:
+        """Keep a cut seat for `wait_seconds` more, counted from when a node of its placement went away."""
+        if self.state == "cut" and is_gone and not self.misses_node:
+            self.lapses_at = now + wait_seconds + WARM_SECONDS
+        self.misses_node = is_gone
+
+    # --- time -----------------------------------------------------------------------------------
+
+    def deadlines(self, stall_seconds: float) -> Iterator[tuple[float, SeatVerdict]]:
+        """Each pending deadline, and what happens at it. If several have passed, the first in this order applies."""
+        if self.state in {"leased", "failed"}:
+            yield self.lapses_at, SeatVerdict("drop", "lapsed")
+        elif self.state == "cut":
+            yield self.lapses_at, SeatVerdict("drop", f"not repaired in time: {self.error}")
+        elif self.role == "ahead":
+            yield self.lapses_at, SeatVerdict("drop", f"no epoch used it within {AHEAD_SECONDS:.0f} s")
+        if self.alone_since is not None:
+            yield (
+                self.alone_since + MISSING_GRACE_SECONDS,
+                SeatVerdict("cut", "another seat of its instance is missing"),
+            )
+        if self.makes_progress:
+            seconds = stall_seconds + self.extra_seconds
+            why = f"no progress for {seconds:.0f} s while {self.state}"
+            yield self.runner.last_progress_at + seconds, SeatVerdict("fail", why)
+
+    def is_idle(self, now: float) -> bool:
+        """Whether it is ready, has no session, and does not expect its first one."""
+        is_new = not self.usage.is_used and now < self.usage.used_at + UNUSED_SECONDS
+        return self.state == "ready" and not self.usage.sessions and not is_new
+
+    # --- queries --------------------------------------------------------------------------------
 
     @property
-    def is_standby(self) -> bool:
-        return self.key.epoch == STANDBY
+    def traits(self) -> RoleTraits:
+        return ROLES[self.role]
+
+    @property
+    def is_evictable(self) -> bool:
+        """Another seat may take its memory."""
+        return self.state == "cut" or not self.traits.is_promised
 
     def promised_in(self, pool: str) -> int:
         return self._part(self.promised_bytes, pool)
@@ -131,23 +286,31 @@ class HeldSeat:
 
         A loaded seat only waits while others are loading: those have deadlines of their own.
         """
-        loads = self.runs and not self.loaded
-        return loads or (self.state == "linking" and not self.others_load and not self.is_standby)
+        loads = self.runs and not self.is_warm
+        return loads or (self.state == "linking" and not self.others_load and self.role != "standby")
 
     @property
     def is_warm(self) -> bool:
         """All its layers are in memory."""
-        return self.loaded and self.runs
+        return self.runs and self.runner.phase == "loaded"
 
     @property
     def is_loading(self) -> bool:
         """The runner process is up and has not loaded all layers yet."""
-        return self.runs and self.listens and not self.loaded
+        return self.runs and self.runner.phase == "loading"
+
+    @property
+    def has_process(self) -> bool:
+        return self.is_warm or self.is_loading
 
     @property
     def silence_factor(self) -> float:
         """Factor on the time for which the runner may be silent: a runner that loads gets more."""
         return LOADING_FACTOR if self.is_loading else 1.0
+
+    def can_hand_over_to(self, new: HeldSeat) -> bool:
+        """Whether the commit of `new` could take over this seat's runner."""
+        return self.key.precedes(new.key) and self.holds_what(new.key, new.placement)
 
     def holds_what(self, key: SeatKey, placement: Placement) -> bool:
         """Whether the runner could serve that seat without loading anything again. The pool may have another size."""
@@ -159,7 +322,7 @@ class HeldSeat:
         if placement.mtp and theirs == placement.leads[-1]:
             has_draft = self.placement.mtp and placement.draft == self.placement.draft
         return (
-            (self.is_warm or self.is_loading)
+            self.has_process
             and self.key.instance_id == key.instance_id
             and self.placement.model_digest == placement.model_digest
             and replace(ours, engine=self.placement.engine_of(ours))
@@ -186,16 +349,21 @@ class HeldSeat:
             seat_index=self.key.seat_index,
             state=self.state,
             # Each change of the card is gossiped. Two digits limit those by progress to 100.
-            progress=round(self.progress, 2),
+            progress=round(self.runner.progress, 2),
             promised_bytes=self.promised_bytes,
-            resident_bytes=self.resident_bytes,
-            peak_engine_bytes=self.peak_engine_bytes,
-            peak_process_bytes=self.peak_process_bytes,
-            sessions=self.sessions,
-            micro_batches=self.micro_batches,
-            step_seconds=round(self.step_seconds, 4),
+            resident_bytes=self.runner.resident_bytes,
+            peak_engine_bytes=self.usage.peak_engine_bytes,
+            peak_process_bytes=self.usage.peak_process_bytes,
+            sessions=self.usage.sessions,
+            micro_batches=self.usage.micro_batches,
+            step_seconds=round(self.usage.step_seconds, 4),
             error=self.error,
             error_code=self.error_code,
             pool_bytes=tuple(sorted(self.pool_bytes.items())) if self.promised_bytes else (),
-            cached_tokens=self.cached_tokens,
+            cached_tokens=self.usage.cached_tokens,
         )
+
+
+def is_of_another_epoch(message: RunnerMessage, key: SeatKey) -> bool:
+    """Whether the message is about channels of an epoch that the runner has left: it does not concern seat `key`."""
+    return isinstance(message, Linked | ChannelLost) and message.epoch != key.epoch

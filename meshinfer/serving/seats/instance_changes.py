@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.instances import AHEAD, Instance
+from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import HeldSeat
 
 Decision = Literal["drop", "cut", "finish sessions", "promise again", "complete", "incomplete", "nothing"]
@@ -36,7 +36,7 @@ class SeatInView:
 
     @property
     def is_ahead(self) -> bool:
-        return self.seat.key.epoch == AHEAD
+        return self.seat.role == "ahead"
 
     @property
     def is_unused(self) -> bool:
@@ -96,7 +96,7 @@ RULES: tuple[tuple[Callable[[SeatInView], object], Decision, str], ...] = (
         "its planner was lost before all seats were committed",
     ),
     # If the memory is promised to another seat, this one waits until that seat commits or lapses.
-    (lambda it: it.seat.is_superseded and it.fits_again, "promise again", ""),
+    (lambda it: it.seat.role == "superseded" and it.fits_again, "promise again", ""),
     (lambda it: not it.instance.missing, "complete", ""),
     (lambda _: True, "incomplete", ""),
 )

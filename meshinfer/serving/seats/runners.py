@@ -29,13 +29,12 @@ from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_me
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.seats.held_runner import HeldRunner
-from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
-from meshinfer.serving.seats.ledger import SeatLedger, is_of_another_epoch
+from meshinfer.serving.seats.held_seat import SeatKey, is_of_another_epoch
+from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION, Runner
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS, offload_seconds
@@ -239,7 +238,7 @@ class SeatRunners:
                 await self.perform(self._ledger.fail(key, str(error), trio.current_time(), code))
             return None
         finally:
-            # Seats loaded ahead all have epoch 0, so another one with the same key may have started meanwhile.
+            # Seats loaded ahead have no epoch, so another one with the same key may have started meanwhile.
             if self._starting.get(key) is starting:
                 del self._starting[key]
             starting.done.set()
@@ -256,7 +255,7 @@ class SeatRunners:
         return held, LoadSeat(
             model_path=str(path),
             instance_id=key.instance_id,
-            epoch=max(key.epoch, AHEAD),
+            epoch=key.wire_epoch,
             placement=placement,
             seat_index=key.seat_index,
             bind_host=settings.channel_host,
@@ -267,7 +266,7 @@ class SeatRunners:
             draft_path=str(draft_path or ""),
             working_bytes=self._working_bytes(held),
             cache_path=str(self._this_node.block_store.directory or ""),
-            is_standby=key.epoch == STANDBY,
+            is_standby=key.first_role == "standby",
         )
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
@@ -571,7 +570,7 @@ class SeatRunners:
 
     def pids(self) -> dict[SeatKey, int]:
         """The process ids of the seats' runners, for operators and for tests that kill runners."""
-        return {key: held.runner.pid for key, held in self._held.items() if key.epoch != STANDBY}
+        return {key: held.runner.pid for key, held in self._held.items() if key.first_role != "standby"}
 
     async def _find(self, key: SeatKey) -> HeldRunner | None:
         if key in self._starting:

@@ -225,7 +225,7 @@ class SeatService:
 
     @property
     def loads_standby(self) -> bool:
-        return any(not each.loaded for each in self._ledger.standbys().values())
+        return any(not each.is_warm for each in self._ledger.standbys().values())
 
     def sessions(self, instance: Instance) -> int:
         """Sessions that run or wait at this node's seats of an instance."""

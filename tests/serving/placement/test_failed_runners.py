@@ -8,7 +8,7 @@ from meshinfer.serving.placement.failed_runners import (
     SERVED_SECONDS,
     FailedRunners,
 )
-from meshinfer.serving.seats.ledger import WARM_SECONDS
+from meshinfer.serving.seats.held_seat import WARM_SECONDS
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat
 

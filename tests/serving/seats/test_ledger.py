@@ -9,16 +9,8 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, StaleEpoch
-from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import (
-    FAILED_LINGER_SECONDS,
-    MISSING_GRACE_SECONDS,
-    WARM_SECONDS,
-    EndRunner,
-    RebindRunner,
-    SeatLedger,
-    StartRunner,
-)
+from meshinfer.serving.seats.held_seat import FAILED_LINGER_SECONDS, MISSING_GRACE_SECONDS, WARM_SECONDS, SeatKey
+from meshinfer.serving.seats.ledger import EndRunner, RebindRunner, SeatLedger, StartRunner
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import Deletion, SeatRef

@@ -9,8 +9,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.serving.instances import AHEAD, Instance
 from meshinfer.serving.seats.epochs import DeletedMeanwhile
-from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import AHEAD_SECONDS, EndRunner, RebindRunner, SeatLedger, StartRunner
+from meshinfer.serving.seats.held_seat import AHEAD_SECONDS, SeatKey
+from meshinfer.serving.seats.ledger import EndRunner, RebindRunner, SeatLedger, StartRunner
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import Deletion, SeatRef

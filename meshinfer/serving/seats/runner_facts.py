@@ -1,0 +1,84 @@
+"""What a runner has reported: about its process, which can outlive a seat, and about its work in one seat. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from meshinfer.serving.seats.runner_progress import RunnerProgress
+from meshinfer.wire.runner_control import Heartbeat, Linked, Listening, Loaded, Loading, RunnerMessage
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerFacts:
+    """One runner process. The seat that takes the runner over gets this value."""
+
+    last_progress_at: float
+    phase: Literal["starting", "loading", "loaded"] = "starting"
+    """It is `starting` until the process listens. Its files may be fetched meanwhile."""
+    progress: float = 0.0
+    done_bytes: int = 0
+    """Bytes fetched from a peer, then bytes loaded. A load whose count does not grow has stalled."""
+    resident_bytes: int = 0
+    is_connected: bool = False
+    """All its channels to other seats are open. They can open before the layers are loaded."""
+    watch: RunnerProgress = field(default_factory=RunnerProgress)
+
+    def heard(self, message: RunnerMessage, now: float) -> RunnerFacts:
+        match message:
+            case Listening():
+                # Progress so far was that of fetching the files from a peer. Loading starts at zero.
+                phase = "loading" if self.phase == "starting" else self.phase
+                return replace(self, phase=phase, progress=0.0, done_bytes=0, last_progress_at=now)
+            case Loading(done_bytes, total_bytes) if done_bytes > self.done_bytes:
+                progress = min(1.0, done_bytes / total_bytes) if total_bytes else 0.0
+                return replace(self, progress=progress, done_bytes=done_bytes, last_progress_at=now)
+            case Loaded(active_bytes):
+                return replace(self, phase="loaded", progress=1.0, resident_bytes=active_bytes, last_progress_at=now)
+            case Linked():
+                return replace(self, is_connected=True, last_progress_at=now)
+            case Heartbeat() if message.active_bytes != self.resident_bytes:
+                return replace(self, resident_bytes=message.active_bytes)
+            case _:
+                return self
+
+    def rebound(self, now: float) -> RunnerFacts:
+        """The same process in a new epoch, which does not restart the deadline of a load that hangs."""
+        last_progress_at = now if self.phase == "loaded" else self.last_progress_at
+        return replace(self, is_connected=False, last_progress_at=last_progress_at)
+
+
+@dataclass(frozen=True, slots=True)
+class SeatUsage:
+    """The work of one seat. The counters are those of `SeatReport`."""
+
+    sessions: int = 0
+    micro_batches: int = 0
+    cached_tokens: int = 0
+    step_seconds: float = 0.0
+    peak_engine_bytes: int = 0
+    peak_process_bytes: int = 0
+    used_at: float = 0.0
+    """When it last had a session; before the first one, when it became ready."""
+    is_used: bool = False
+    """It has had a session."""
+
+    def counted(self, beat: Heartbeat) -> SeatUsage:
+        return SeatUsage(
+            sessions=beat.sessions + beat.waiting,
+            micro_batches=beat.micro_batches,
+            cached_tokens=beat.cached_tokens,
+            step_seconds=beat.step_seconds,
+            peak_engine_bytes=beat.peak_engine_bytes,
+            peak_process_bytes=beat.peak_process_bytes,
+            used_at=self.used_at,
+            is_used=self.is_used,
+        )
+
+    def timed(self, beat: Heartbeat, steps_before: int, now: float) -> SeatUsage:
+        """Restart the idle time if a ready seat had work. Only the steps show a session between two heartbeats."""
+        if not (beat.sessions or beat.waiting or beat.steps != steps_before):
+            return self
+        # Without any of these, the step was the warm-up, or the prompt of a one-token response on an early stage.
+        had_session = any((beat.sessions, beat.waiting, beat.step_seconds, beat.tokens))
+        return replace(self, used_at=now, is_used=self.is_used or had_session)

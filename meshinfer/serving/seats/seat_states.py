@@ -1,0 +1,74 @@
+"""The roles and states of a seat, and the tables of their transitions. Pure.
+
+The role says what a seat is for. The state says how far it has come:
+
+               commit            layers loaded          channels open
+    leased ─────────────▶ loading ─────────────▶ linking ─────────────▶ ready
+      │                      │                      ▲                     │
+      │ lease lapsed         │ runner failed        │ next epoch          │ another seat
+      │ or released          ▼                      │ committed           │ was lost
+      │                    failed                   └─────── cut ◀────────┘
+      │                      │ after 5 s                      │ unrepaired, or when its memory is needed
+      ▼                      ▼                                ▼
+    (gone)                 (gone)                           (gone)
+
+`linking`: the runner opens its channels to other seats. `cut`: the instance broke, and the layers stay in memory for
+its next epoch. A seat can also be cut while it is loading; the loading then continues. A seat whose role has no
+channels waits in `linking` until an epoch takes its runner over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from meshinfer.topology.card import SeatState
+
+SeatRole = Literal["serving", "superseded", "ahead", "standby"]
+"""
+serving     part of an epoch of its instance
+superseded  a partition has healed and another placement has won; the seat only finishes its sessions
+ahead       loaded for the next epoch while the present one continues without it
+standby     loaded in case another node's seat is lost (`serving.seats.backups`)
+"""
+SeatEvent = Literal["commit", "loaded", "linked", "cut", "fail", "supersede", "reinstate"]
+
+
+@dataclass(frozen=True, slots=True)
+class RoleTraits:
+    """How this node treats the seats of a role."""
+
+    is_promised: bool = False
+    """No other seat may take its memory, unless it is cut."""
+    is_announced: bool = False
+    """It is on this node's card, and follows the view of its instance."""
+    has_channels: bool = False
+    is_expendable: bool = False
+    """It is killed as soon as another program needs its memory, and before all others if a seat does."""
+
+
+ROLES: Mapping[SeatRole, RoleTraits] = {
+    "serving": RoleTraits(is_promised=True, is_announced=True, has_channels=True),
+    "superseded": RoleTraits(is_announced=True, has_channels=True),
+    "ahead": RoleTraits(is_promised=True, is_announced=True),
+    "standby": RoleTraits(is_expendable=True),
+}
+
+NEXT_STATE: Mapping[SeatState, Mapping[SeatEvent, SeatState]] = {
+    "leased": {"commit": "loading", "fail": "failed"},
+    "loading": {"loaded": "linking", "cut": "cut", "fail": "failed"},
+    "linking": {"linked": "ready", "cut": "cut", "fail": "failed"},
+    "ready": {"supersede": "ready", "reinstate": "ready", "cut": "cut", "fail": "failed"},
+    "cut": {"fail": "failed"},
+    "failed": {},
+}
+"""A state ignores the events that its row lacks. A seat can end in any state. The next epoch's seat is a new record,
+which takes over the runner."""
+
+NEXT_ROLE: Mapping[tuple[SeatRole, SeatEvent], SeatRole] = {
+    ("serving", "supersede"): "superseded",
+    ("superseded", "reinstate"): "serving",
+    ("superseded", "cut"): "serving",
+}
+"""All other events keep the role."""
