@@ -578,6 +578,7 @@ RENAMED = {
     "serving.seats.ledger:UNUSED_SECONDS": "serving.seats.held_seat:UNUSED_SECONDS",
     "serving.seats.ledger:WARM_SECONDS": "serving.seats.held_seat:WARM_SECONDS",
     "serving.seats.ledger:is_of_another_epoch": "serving.seats.held_seat:is_of_another_epoch",
+    "serving.seats.runners:SHARE_AFTER_OUT_OF_MEMORY": "serving.seats.runner_faults:SHARE_AFTER_OUT_OF_MEMORY",
     "serving.seats:StopRunner": "serving.seats.seat_effects:EndRunner",
     "serving.spares:Spares": "serving.seats.spare_runner:SpareRunner",
     "testing.agent_room:AgentRoom": "testing.agent_group:AgentGroup",

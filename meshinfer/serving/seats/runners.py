@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,10 +24,7 @@ import trio
 from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
-from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.planning.planner import predict_placement
-from meshinfer.planning.workload import Workload
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
@@ -36,16 +32,17 @@ from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.held_seat import SeatKey, is_of_another_epoch
 from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.probe_gate import ProbeGate
+from meshinfer.serving.seats.runner_faults import DeviceHistory, memory_to_expect
+from meshinfer.serving.seats.runner_orders import load_order, rebind_order
 from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION, Runner
-from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS, offload_seconds
+from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.power import suspended_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import ALL_MODELS
-from meshinfer.topology.devices import RAM_POOL
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -61,10 +58,8 @@ from meshinfer.wire.runner_control import (
     Loading,
     LoadSeat,
     OriginGone,
-    Rebind,
     RunnerFailed,
     RunnerMessage,
-    StepsInFlight,
 )
 
 log = logging.getLogger(__name__)
@@ -75,10 +70,6 @@ PROCESS_SECONDS = 45.0
 """The same for a new process, from its start. It takes 1.3 s there, and over 20 s under Wine on busy cores."""
 CHAT_LINGER_SECONDS = 1.0
 """Embedders give way for this long after a session. The next turn of a tool-calling client follows at once."""
-_SUSPEND_SECONDS = 10.0
-SHARE_AFTER_OUT_OF_MEMORY = 0.8
-"""After a failed allocation, the runner's peak counts with this share, except for weights that were loaded completely. On
-Metal, the peak includes the step that failed. Raising it risks further failures."""
 
 
 @dataclass(eq=False, slots=True)
@@ -135,9 +126,7 @@ class SeatRunners:
         self.may_start = trio.Event()
         """Runners wait for this after `hold_starts`."""
         self.may_start.set()
-        self._checked_at, self._overslept_seconds = math.inf, 0.0
-        self._good_steps = Counter[tuple[str, ...]]()
-        """By `HeldRunner.devices`, since their last fault."""
+        self._history = DeviceHistory()
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -242,32 +231,15 @@ class SeatRunners:
             if self._starting.get(key) is starting:
                 del self._starting[key]
             starting.done.set()
-        if starting.scope.cancel_called or runner is None:  # the seat was released meanwhile
+        if starting.scope.cancel_called or runner is None or path is None:  # the seat was released meanwhile
             if runner is not None:
                 await runner.stop()
             return None
         log.info("seat %s: process %d is to be its runner", key, runner.pid)
         held = files.held = self._held[key] = HeldRunner(
-            key, placement, runner, card=card, slept_seconds=self._slept_seconds()
+            key, placement, runner, card=card, slept_seconds=self._history.slept_seconds(trio.current_time())
         )
-        settings, own = self._this_node.settings, self._this_node.own_card()
-        terms = placement.context_tokens, placement.concurrency, own.arithmetic, settings.prefill_chunk_tokens
-        return held, LoadSeat(
-            model_path=str(path),
-            instance_id=key.instance_id,
-            epoch=key.wire_epoch,
-            placement=placement,
-            seat_index=key.seat_index,
-            bind_host=settings.channel_host,
-            prefill_chunk_tokens=settings.prefill_chunk_tokens,
-            memory_limit_bytes=own.memory_usable_bytes,
-            prefill_bytes=activation_bytes(with_kv_format(card, placement.kv_format), *terms) if card else 0,
-            in_flight=self._in_flight(held),
-            draft_path=str(draft_path or ""),
-            working_bytes=self._working_bytes(held),
-            cache_path=str(self._this_node.block_store.directory or ""),
-            is_standby=key.first_role == "standby",
-        )
+        return held, load_order(self._this_node, held, path, draft_path)
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
         """Have the runner load the seat, and pass on its messages until it ends."""
@@ -343,9 +315,7 @@ class SeatRunners:
             held.key, held.placement = effect.key, effect.placement
             held.connecting.cancel()
             connecting = held.connecting = trio.CancelScope()
-            key = effect.key
-            seat = Rebind(key.epoch, effect.placement, key.seat_index, self._in_flight(held), self._working_bytes(held))
-            await held.runner.send(seat)
+            await held.runner.send(rebind_order(self._this_node, held))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             why = "the runner that held its layers has ended"
             await self.perform(self._ledger.fail(effect.key, why, trio.current_time()))
@@ -354,42 +324,11 @@ class SeatRunners:
         if self._nursery is not None:
             self._nursery.start_soon(self._connect, connecting, effect.key, effect.placement, held.runner)
 
-    def _working_bytes(self, held: HeldRunner) -> int:
-        if held.card is None:
-            return 0
-        own, chunk_tokens = self._this_node.own_card(), self._this_node.settings.prefill_chunk_tokens
-        need = seat_memory(held.card, held.placement, held.key.seat_index, own, chunk_tokens)
-        return need.cache_bytes + need.activation_bytes
-
-    def _in_flight(self, held: HeldRunner) -> StepsInFlight | None:
-        """The planner's numbers of steps; None if this is not the first stage, or a node is unknown here."""
-        placement, topology = held.placement, self._this_node.mesh.topology()
-        if placement.embedder:
-            return None
-        if held.key.seat_index or held.card is None or not topology.by_id.keys() >= set(placement.node_ids):
-            return None
-        workload = Workload(placement.context_tokens, placement.concurrency)
-        chunk_tokens = self._this_node.settings.prefill_chunk_tokens
-        predicted = predict_placement(placement, topology, held.card, workload, chunk_tokens)
-        micro_batches = predicted.micro_batches
-        if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
-            micro_batches = min(micro_batches, len(placement.stages))
-        fuses = all(
-            placement.kv_format != "f32"  # llama.cpp's flash attention has no float32
-            if placement.engine_of(seat) == LLAMA_ENGINE
-            else fuses_attention(held.card, topology.by_id[seat.node_id].arithmetic)
-            for seat in placement.seats
-        )
-        compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
-        compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
-        rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
-        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds, rolls_back=rolls_back)
-
     # --- messages and checks of runners ----------------------------------------------------------
 
     async def _heard(self, held: HeldRunner, message: RunnerMessage) -> None:
         if isinstance(message, Heartbeat):
-            self._good_steps[held.devices] += message.steps - (held.heartbeat.steps if held.heartbeat else 0)
+            self._history.count_steps(held, message)
             held.heartbeat = message
             if message.has_computed_nan:
                 self._report_fault(held, "the CPU computed NaN or infinity")
@@ -433,14 +372,7 @@ class SeatRunners:
     def _report_fault(self, held: HeldRunner, what: str) -> None:
         if not held.is_settled:
             held.is_settled = True
-            steps = self._good_steps.pop(held.devices, 0)
-            has_slept = self._slept_seconds() > held.slept_seconds + _SUSPEND_SECONDS
-            self.on_fault(RunnerFault(held.placement, held.seat, what, steps, has_slept, what == ILLEGAL_INSTRUCTION))
-
-    def _slept_seconds(self) -> float:
-        """On Windows the clock runs on during a suspend, and a check is late instead."""
-        late_seconds = trio.current_time() - self._checked_at
-        return suspended_seconds() + self._overslept_seconds + (late_seconds if late_seconds > _SUSPEND_SECONDS else 0)
+            self.on_fault(self._history.fault(held, what, trio.current_time()))
 
     def fail_seats(self, is_affected: Callable[[Placement, Seat], bool], why: str) -> None:
         """End the seats on a device that the node no longer offers."""
@@ -456,27 +388,12 @@ class SeatRunners:
         self._spare.discard()
 
     def _lower_offer(self, failed: HeldRunner, peak_engine_bytes: int) -> None:
-        """A GPU refuses allocations long before the RAM does, so a seat that has both has run out on its GPUs."""
-        reports = {SeatKey(each.instance_id, each.epoch, each.seat_index): each for each in self._ledger.reports()}
-        own = dict(reports[failed.key].pool_bytes) if failed.key in reports else {}
-        own.pop(RAM_POOL, None)
-        for pool, size in own.items():
-            promised = sum(dict(each.pool_bytes).get(pool, 0) for each in reports.values())
-            self.pool_ran_out(pool, promised - size + int(SHARE_AFTER_OUT_OF_MEMORY * size))
-        if not own:
-            self.ran_out_of_memory(self._memory_to_expect(failed, peak_engine_bytes))
-
-    def _memory_to_expect(self, failed: HeldRunner, peak_engine_bytes: int) -> int:
-        """The promises of the other seats, and less than what this runner had when an allocation failed."""
-        promised = {
-            SeatKey(report.instance_id, report.epoch, report.seat_index): report.promised_bytes
-            for report in self._ledger.reports()
-        }
-        overhead = self._this_node.own_card().runner_overhead_bytes
-        own = promised.pop(failed.key, 0)
-        got = min(own or math.inf, overhead + peak_engine_bytes)
-        certain = min(got, overhead + failed.weight_bytes)
-        return sum(promised.values()) + int(certain + SHARE_AFTER_OUT_OF_MEMORY * (got - certain))
+        overhead_bytes = self._this_node.own_card().runner_overhead_bytes
+        for pool, size in memory_to_expect(self._ledger.reports(), failed, peak_engine_bytes, overhead_bytes).items():
+            if pool == MAIN_POOL:
+                self.ran_out_of_memory(size)
+            else:
+                self.pool_ran_out(pool, size)
 
     def _perform_soon(self, effects: list[SeatEffect]) -> None:
         """Carry out effects in the background: a runner's own task must not wait for that runner to stop."""
@@ -501,7 +418,7 @@ class SeatRunners:
             while True:
                 await sleep_to_tick(LOOK_SECONDS)
                 now = trio.current_time()
-                self._overslept_seconds, self._checked_at = self._slept_seconds() - suspended_seconds(), now
+                self._history.checked(now)
                 if effects := self._ledger.look_at_runners(now):
                     await self.perform(effects)
                 out_of_reach = self._this_node.mesh.out_of_reach()

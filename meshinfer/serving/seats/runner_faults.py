@@ -1,0 +1,74 @@
+"""What the failure of a runner shows about this machine: a faulty device, or less memory than it has offered."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+
+from meshinfer.serving.machine.device_faults import RunnerFault
+from meshinfer.serving.seats.held_runner import HeldRunner
+from meshinfer.serving.seats.held_seat import SeatKey
+from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION
+from meshinfer.system.power import suspended_seconds
+from meshinfer.topology.card import SeatReport
+from meshinfer.topology.devices import MAIN_POOL, RAM_POOL
+from meshinfer.wire.runner_control import (
+    Heartbeat,
+)
+
+_SUSPEND_SECONDS = 10.0
+SHARE_AFTER_OUT_OF_MEMORY = 0.8
+"""After a failed allocation, the runner's peak counts with this share, except for weights that were loaded completely. On
+Metal, the peak includes the step that failed. Raising it risks further failures."""
+
+
+class DeviceHistory:
+    """The good steps and the suspends before a fault, by which `serving.machine.device_faults` judges it."""
+
+    def __init__(self) -> None:
+        self._checked_at, self._overslept_seconds = math.inf, 0.0
+        self._good_steps = Counter[tuple[str, ...]]()
+        """By `HeldRunner.devices`, since their last fault."""
+
+    def count_steps(self, held: HeldRunner, beat: Heartbeat) -> None:
+        """Count the steps since `held.heartbeat`."""
+        self._good_steps[held.devices] += beat.steps - (held.heartbeat.steps if held.heartbeat else 0)
+
+    def checked(self, now: float) -> None:
+        """Record a regular check of the runners."""
+        self._overslept_seconds, self._checked_at = self.slept_seconds(now) - suspended_seconds(), now
+
+    def slept_seconds(self, now: float) -> float:
+        """The machine's total time in suspend. On Windows the clock runs on meanwhile, and a check is late instead."""
+        late_seconds = now - self._checked_at
+        return suspended_seconds() + self._overslept_seconds + (late_seconds if late_seconds > _SUSPEND_SECONDS else 0)
+
+    def fault(self, held: HeldRunner, what: str, now: float) -> RunnerFault:
+        """Describe a fault, and restart the count of its devices' steps."""
+        steps = self._good_steps.pop(held.devices, 0)
+        has_slept = self.slept_seconds(now) > held.slept_seconds + _SUSPEND_SECONDS
+        return RunnerFault(held.placement, held.seat, what, steps, has_slept, what == ILLEGAL_INSTRUCTION)
+
+
+def memory_to_expect(
+    reports: Iterable[SeatReport], failed: HeldRunner, peak_engine_bytes: int, overhead_bytes: int
+) -> dict[str, int]:
+    """For each pool in which an allocation has failed: the promises of the other seats, and less than this runner had.
+
+    A GPU refuses allocations long before the RAM does, so a seat that has both has run out on its GPUs.
+    """
+    others = {SeatKey(each.instance_id, each.epoch, each.seat_index): each for each in reports}
+    own = others.pop(failed.key, None)
+    on_gpus = {
+        pool: sum(dict(each.pool_bytes).get(pool, 0) for each in others.values())
+        + int(SHARE_AFTER_OUT_OF_MEMORY * size)
+        for pool, size in (own.pool_bytes if own else ())
+        if pool != RAM_POOL
+    }
+    if on_gpus:
+        return on_gpus
+    got = min((own and own.promised_bytes) or math.inf, overhead_bytes + peak_engine_bytes)
+    certain = min(got, overhead_bytes + failed.weight_bytes)
+    promised = sum(each.promised_bytes for each in others.values())
+    return {MAIN_POOL: promised + int(certain + SHARE_AFTER_OUT_OF_MEMORY * (got - certain))}

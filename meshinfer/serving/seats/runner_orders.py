@@ -1,0 +1,83 @@
+"""The messages that give a runner its seat, with the limits that the planner's models predict for it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
+from meshinfer.planning.model_card import with_kv_format
+from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.workload import Workload
+from meshinfer.serving.seats.held_runner import HeldRunner
+from meshinfer.serving.seats.runner_progress import offload_seconds
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.wire.runner_control import (
+    LoadSeat,
+    Rebind,
+    StepsInFlight,
+)
+
+
+def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Path | None) -> LoadSeat:
+    """The first order of a runner."""
+    key, placement, card = held.key, held.placement, held.card
+    settings, own = this_node.settings, this_node.own_card()
+    terms = placement.context_tokens, placement.concurrency, own.arithmetic, settings.prefill_chunk_tokens
+    return LoadSeat(
+        model_path=str(path),
+        instance_id=key.instance_id,
+        epoch=key.wire_epoch,
+        placement=placement,
+        seat_index=key.seat_index,
+        bind_host=settings.channel_host,
+        prefill_chunk_tokens=settings.prefill_chunk_tokens,
+        memory_limit_bytes=own.memory_usable_bytes,
+        prefill_bytes=activation_bytes(with_kv_format(card, placement.kv_format), *terms) if card else 0,
+        in_flight=_in_flight(this_node, held),
+        draft_path=str(draft_path or ""),
+        working_bytes=_working_bytes(this_node, held),
+        cache_path=str(this_node.block_store.directory or ""),
+        is_standby=key.first_role == "standby",
+    )
+
+
+def rebind_order(this_node: ThisNode, held: HeldRunner) -> Rebind:
+    """The order to continue in the seat that `held` has now."""
+    key = held.key
+    return Rebind(
+        key.wire_epoch, held.placement, key.seat_index, _in_flight(this_node, held), _working_bytes(this_node, held)
+    )
+
+
+def _working_bytes(this_node: ThisNode, held: HeldRunner) -> int:
+    if held.card is None:
+        return 0
+    own, chunk_tokens = this_node.own_card(), this_node.settings.prefill_chunk_tokens
+    need = seat_memory(held.card, held.placement, held.key.seat_index, own, chunk_tokens)
+    return need.cache_bytes + need.activation_bytes
+
+
+def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
+    """The planner's numbers of steps; None if this is not the first stage, or a node is unknown here."""
+    placement, topology = held.placement, this_node.mesh.topology()
+    if placement.embedder:
+        return None
+    if held.key.seat_index or held.card is None or not topology.by_id.keys() >= set(placement.node_ids):
+        return None
+    workload = Workload(placement.context_tokens, placement.concurrency)
+    chunk_tokens = this_node.settings.prefill_chunk_tokens
+    predicted = predict_placement(placement, topology, held.card, workload, chunk_tokens)
+    micro_batches = predicted.micro_batches
+    if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
+        micro_batches = min(micro_batches, len(placement.stages))
+    fuses = all(
+        placement.kv_format != "f32"  # llama.cpp's flash attention has no float32
+        if placement.engine_of(seat) == LLAMA_ENGINE
+        else fuses_attention(held.card, topology.by_id[seat.node_id].arithmetic)
+        for seat in placement.seats
+    )
+    compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
+    compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
+    rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
+    return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds, rolls_back=rolls_back)
