@@ -1,4 +1,4 @@
-"""The disk of the model store: atomic publishing, free space, readable errors, and whether the disk is connected."""
+"""The disk of the model store: locks, atomic publishing, free space, readable errors, and whether the disk is connected."""
 
 from __future__ import annotations
 
@@ -6,17 +6,22 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Generator
+import tempfile
+import time
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, FileInUse, MeshinferError, NoRoom, Refused
-from meshinfer.base.ids import ModelId
+from filelock import FileLock, Timeout
+
+from meshinfer.base.errors import BadInput, DeadlineExceeded, FileInUse, MeshinferError, NoRoom, Refused
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.base.units import format_bytes
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.system.file_names import escaped
 from meshinfer.system.files import error_number, is_link, move, sync, write_atomically
+from meshinfer.system.host import user_id
 
 # ruff: noqa: PTH110 - the methods of `Path` raise if a disk does not respond
 
@@ -27,6 +32,8 @@ _HOME_NOTE = ".home"
 """In a models' directory outside its home, on the same disk: the path of that home."""
 _MOUNT_ROOTS = tuple(map(Path, ("/Volumes", "/media", "/run/media", "/mnt")))
 """Where systems mount external disks."""
+_LOCK_POLL_SECONDS = 0.5
+_NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _GONE = (errno.EIO, errno.ENODEV, errno.ENXIO, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN)
 _FORBIDDEN = (errno.EACCES, errno.EPERM, errno.EROFS)
@@ -152,15 +159,15 @@ class ModelsDirectory:
     """
 
     def __init__(self, root: Path, home: Path | None = None) -> None:
-        self._root, self._home = root, home
+        self.root, self._home = root, home
         self._was_missing = False
 
     def is_missing(self) -> bool:
         """Whether the directory's disk is disconnected or does not respond."""
-        if self._home is None or (self._root.parent == self._home and not is_link(self._root)):
+        if self._home is None or (self.root.parent == self._home and not is_link(self.root)):
             return False
         try:
-            with os.scandir(self._root) as entries:
+            with os.scandir(self.root) as entries:
                 is_used = any(
                     each.name in (".locks", ".parts") or os.path.exists(Path(each, MANIFEST)) for each in entries
                 )
@@ -170,7 +177,7 @@ class ModelsDirectory:
             return True
         if is_used:
             self._note()
-        return not is_used and self._is_noted() and not os.path.ismount(self._root)
+        return not is_used and self._is_noted() and not os.path.ismount(self.root)
 
     def report_change(self) -> None:
         """Log if the disk was disconnected or reconnected since the last call."""
@@ -178,7 +185,7 @@ class ModelsDirectory:
         if is_missing and not self._was_missing:
             log.warning("%s; its models are unavailable until the disk is connected", self._what())
         elif self._was_missing and not is_missing:
-            log.info("the models' directory %s is back", self._root)
+            log.info("the models' directory %s is back", self.root)
         self._was_missing = is_missing
 
     def require(self) -> None:
@@ -195,17 +202,48 @@ class ModelsDirectory:
     def create(self) -> None:
         """Create the directory for its first use. Raises as `require`."""
         self.require()
-        (self._root / ".locks").mkdir(parents=True, exist_ok=True)
+        (self.root / ".locks").mkdir(parents=True, exist_ok=True)
         self.is_missing()  # records it in the home
 
+    @contextmanager
+    def lock(self, model_id: ModelId, watch: Callable[[str], None], wait_seconds: float) -> Generator[None]:
+        """Keep other processes from changing a model. Raises DeadlineExceeded after `wait_seconds`."""
+        self.create()
+        path = self.root / ".locks" / f"{directory_name(model_id)}.lock"
+        # thread_local=False: an async caller may acquire and release the lock in different worker threads.
+        lock = FileLock(path, thread_local=False)
+        deadline = time.monotonic() + wait_seconds
+        while True:
+            try:
+                lock.acquire(timeout=max(0.0, min(_LOCK_POLL_SECONDS, deadline - time.monotonic())))
+                break
+            except Timeout:
+                watch(f"waiting for another pull of {model_id}")
+                if time.monotonic() >= deadline:
+                    raise DeadlineExceeded(
+                        f"another process has been changing {model_id} for {wait_seconds:.0f} s",
+                        do="wait for it, or end it, and try again",
+                    ) from None
+            except (OSError, NotImplementedError) as error:
+                name = f"meshinfer-{user_id()}-{digest_hex(os.fsencode(path.resolve()))}.lock"
+                local = Path(tempfile.gettempdir(), name)
+                number = error_number(error) if isinstance(error, OSError) else errno.ENOSYS
+                if number not in _NO_LOCKS or lock.lock_file == str(local):
+                    raise
+                lock = FileLock(local, thread_local=False)  # a network disk without locks: exclude this machine's pulls
+        try:
+            yield
+        finally:
+            lock.release()
+
     def _what(self) -> str:
-        return f"the models' directory {self._root} is missing"
+        return f"the models' directory {self.root} is missing"
 
     def _can_be_created(self) -> bool:
         """Whether a directory that was never used is clearly on a disk that is connected."""
-        if is_link(self._root):
+        if is_link(self.root):
             return False
-        root = self._root.resolve()
+        root = self.root.resolve()
         if root.drive:  # a disk that is not connected has no letter
             return os.path.exists(root.anchor)
         if mounts := next((each for each in _MOUNT_ROOTS if root.is_relative_to(each)), None):
@@ -215,7 +253,7 @@ class ModelsDirectory:
     def _is_noted(self) -> bool:
         assert self._home is not None
         try:
-            return (self._home / _NOTE).read_bytes() == os.fsencode(self._root)
+            return (self._home / _NOTE).read_bytes() == os.fsencode(self.root)
         except OSError:
             return False
 
@@ -223,9 +261,9 @@ class ModelsDirectory:
         assert self._home is not None
         if not self._is_noted():
             with suppress(OSError):  # a full home must not hide the models
-                write_atomically(self._home / _NOTE, os.fsencode(self._root))
-        note, home = self._root / _HOME_NOTE, os.fsencode(self._home.absolute())
+                write_atomically(self._home / _NOTE, os.fsencode(self.root))
+        note, home = self.root / _HOME_NOTE, os.fsencode(self._home.absolute())
         with suppress(OSError):
-            is_beside = self._root.parent != self._home and self._home.stat().st_dev == self._root.stat().st_dev
+            is_beside = self.root.parent != self._home and self._home.stat().st_dev == self.root.stat().st_dev
             if is_beside and not (note.is_file() and Path(os.fsdecode(note.read_bytes())).is_dir()):
                 write_atomically(note, home)  # of several homes that share the directory, the first one stays

@@ -11,10 +11,10 @@ from meshinfer.models import engine_jobs
 from meshinfer.models.disk import directory_name, disk_errors
 from meshinfer.models.formats.extras import LLAMA, VLM
 from meshinfer.models.formats.filenames import is_stored_weights
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.followed import followed_source
 from meshinfer.models.sources.other_stores import find_model
-from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import remove, remove_tree
 

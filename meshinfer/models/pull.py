@@ -38,6 +38,7 @@ from meshinfer.models.manifest import (
     has_gguf,
     has_projector,
 )
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
 from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
@@ -45,7 +46,7 @@ from meshinfer.models.sources.directory import BaseModel, file_names, no_base
 from meshinfer.models.sources.followed import followed_source, snapshot_of, source_now
 from meshinfer.models.sources.gguf import convert_again
 from meshinfer.models.sources.other_stores import find_model
-from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.store import ModelStore
 from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import is_readable, sizes_below
 from meshinfer.wire.messages import ModelInfo

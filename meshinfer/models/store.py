@@ -6,41 +6,30 @@
     HOME/models/.hub-copies               the files that pulls have added to the hub's cache (`hub_copies`)
 
 A model is created in `.partial`, verified, written to disk durably and then renamed to its place. So it is complete or
-absent, and the next pull continues one that was killed. A new version replaces the old one only then. If the source has changed (another revision is another source),
-the pull starts from the beginning, so that two versions are never mixed.
-
-Files can still be damaged later. `verify` compares their sizes, which is cheap and is done before each load; with `deep`
-it compares their digests too. `verify_pieces` compares the checksums of the layers that are about to be loaded.
+absent, and a new version replaces the old one only then. `partial_model` has the steps before that, and `stored_files`
+finds later damage.
 """
 
 from __future__ import annotations
 
-import errno
 import os
-import shutil
-import stat
-import tempfile
-import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
-from filelock import FileLock, Timeout
-
 from meshinfer import __version__
-from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
-from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.base.errors import CorruptModel, MeshinferError, Refused, UnknownModel
+from meshinfer.base.ids import ModelId
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models import engine_jobs
-from meshinfer.models.digests import joint_digest, sha256_of, verify_download
+from meshinfer.models.digests import joint_digest
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
-from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights, stored_name
+from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights
 from meshinfer.models.formats.gguf import stored_gguf
-from meshinfer.models.formats.runnable import check_model, model_files, named_files
 from meshinfer.models.hub_copies import LEDGER, HubCopy, update_ledger
 from meshinfer.models.manifest import (
     FORMAT,
@@ -52,141 +41,30 @@ from meshinfer.models.manifest import (
     encode_manifest,
     has_gguf,
 )
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.pull_clock import PullClock
+from meshinfer.models.stored_files import StoredFiles
 from meshinfer.models.stored_pieces import WholeModel, read_index, write_index
 from meshinfer.models.verification import VerifiedPieces
 from meshinfer.system.files import (
-    changed_at_ns,
-    error_number,
-    is_link,
-    is_readable,
-    link,
     move,
-    open_without_links,
-    read_at,
     read_file,
-    remove,
     remove_tree,
     sizes_below,
     status_of,
     write_atomically,
 )
-from meshinfer.system.host import user_id
 from meshinfer.topology.card import HeldModel
-from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
+from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 
 PULL_WAIT_SECONDS = 3600.0
 """How long a pull waits for another pull of the same model. Afterwards the model usually exists."""
 REMOVE_WAIT_SECONDS = 10.0
-_LOCK_POLL_SECONDS = 0.5
-_LONG_AGO = 946_684_800
-"""The year 2000. FAT has no times before 1980."""
-_NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
-_HUB = "hub"
-_STATE = "state"
-_AUTOMATIC = "automatic"
-_LATEST_PULL = ".latest-pull"
 _REPLACED = "replaced"
 """In the directory of an unfinished model: the old version, for the moment in which the new one takes its place."""
-_NOTE = "source"
-"""A file in the directory of an unfinished model. It contains the model id, a line feed and the source."""
-
-
-@dataclass(frozen=True, slots=True)
-class PartialModel:
-    """The directory of an unfinished model. Only the holder of the model's lock may use it."""
-
-    model_id: ModelId
-    root: Path
-    trusts_code: bool = False
-    """Whether the operator has allowed, for this pull, the model's own code to run on this node."""
-    provenance: Provenance = field(default_factory=Provenance)
-    replaces: bool = False
-    """Whether the model takes the place of a stored version."""
-    reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
-    """The intact files of that version by name, with their SHA-256."""
-    notes: list[str] = field(default_factory=list[str], compare=False)
-    """Messages about the model for the user. Sources add them."""
-    mesh_extras: Collection[str] = ()
-    """The extras of the mesh's nodes. A GGUF model that needs one of them is stored also if this node lacks it."""
-    mesh_memory_bytes: int = 0
-    """If the model is pulled in order to run now: all memory of the mesh. A larger GGUF model is refused."""
-    only_describes: bool = False
-    """Whether the model is not going to be stored, so that the headers of its weights are enough."""
-
-    @property
-    def is_automatic(self) -> bool:
-        """Whether the latest attempt was for an automatic copy."""
-        return (self.root / _AUTOMATIC).exists()
-
-    @property
-    def files(self) -> Path:
-        """The directory that becomes the model's directory."""
-        return self.root / "files"
-
-    @property
-    def scratch(self) -> Path:
-        """Temporary files of the source. They are kept for the next attempt and deleted when the model is published."""
-        return self.root / "scratch"
-
-    @property
-    def source(self) -> str:
-        """The source that was passed to `begin`; empty before that."""
-        return _read_note(self.root)[1]
-
-    @property
-    def hub(self) -> str:
-        """The address that was passed to `begin`: see `Manifest.hub`."""
-        note = self.root / _HUB
-        return note.read_text(encoding="utf-8") if note.exists() else ""
-
-    def begin(self, source: str, hub: str = "") -> None:
-        """Continue an earlier attempt from the same source, or start with empty directories."""
-        state = self.root / _STATE
-        has_changed = state.exists() and state.read_text(encoding="utf-8") != self.provenance.state
-        if _read_note(self.root) != (self.model_id, source) or has_changed:
-            remove_tree(self.root)
-            self.root.mkdir(parents=True)
-            (self.root / _NOTE).write_bytes(f"{self.model_id}\n{source}".encode())
-            if self.provenance.state:
-                state.write_text(self.provenance.state, encoding="utf-8")
-        if self.provenance.is_automatic:
-            (self.root / _AUTOMATIC).touch()
-        else:
-            remove(self.root / _AUTOMATIC)
-        remove(self.root / _HUB)
-        if hub:
-            (self.root / _HUB).write_text(hub, encoding="utf-8")
-        self.files.mkdir(exist_ok=True)
-        self.scratch.mkdir(exist_ok=True)
-        remove(self.files / own_code.DECISION)  # of an earlier attempt
-
-    def rename_source(self, source: str) -> None:
-        """Let `begin` continue this attempt under another name of its source."""
-        write_atomically(self.root / _NOTE, f"{self.model_id}\n{source}".encode())
-
-    def reuse(self, name: str, sha256: str) -> bool:
-        """Take a file from the stored version if it has this digest there. Returns whether it has."""
-        stored, known = self.reusable.get(name, (None, ""))
-        if stored is None or known != sha256:
-            return False
-        target = self.files / name
-        target.parent.mkdir(exist_ok=True)
-        remove(target)
-        if not link(stored, target):
-            move(Path(shutil.copyfile(stored, self.scratch / "reused")), target)
-        return True
-
-    def record_trust(self) -> None:
-        """Record that the downloaded code is trusted, if the operator allowed it for this pull."""
-        if self.trusts_code:
-            own_code.trust_code(self.files)
-
-    def discard(self) -> None:
-        """Delete everything, so that the next attempt starts from the beginning."""
-        remove_tree(self.root, ignore_errors=True)
 
 
 class ModelStore:
@@ -199,6 +77,7 @@ class ModelStore:
         """With the `home` that `root` belongs to, nothing is written while its disk is missing."""
         self.root, self._home = root, home
         self.directory = ModelsDirectory(root, home)
+        self._clock = PullClock(self.directory)
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
         self._verified = defaultdict[ModelId, VerifiedPieces](VerifiedPieces)
@@ -233,9 +112,8 @@ class ModelStore:
             for part in parts.all():
                 found[part.info.card.model_id] = found.get(part.info.card.model_id, 0) + part.size_bytes
         for root in paths_like(self.root / ".partial", "*"):
-            name, _ = _read_note(root)
-            if name and directory_name(ModelId(name)) == root.name:
-                found[ModelId(name)] = sum(sizes_below(root))
+            if partial := PartialModel.found_in(root):
+                found[partial.model_id] = sum(sizes_below(root))
         return found
 
     def manifest(self, model_id: ModelId) -> Manifest | None:
@@ -281,19 +159,7 @@ class ModelStore:
             UnknownModel: the model is not stored here.
             CorruptModel: a file differs; the text names the first one.
         """
-        directory = self._place(model_id)
-        for file in self._require(model_id).info.files:
-            path = directory / file.name
-            try:
-                status = path.stat()
-            except FileNotFoundError:
-                raise _damaged(model_id, f"{path} is missing", f"{file.size_bytes} bytes") from None
-            if not stat.S_ISREG(status.st_mode) or status.st_size != file.size_bytes:
-                raise _damaged(model_id, f"{path} has {status.st_size} bytes", f"{file.size_bytes}")
-            if not is_readable(path):
-                raise _damaged(model_id, f"{path} cannot be read", "a readable file")
-            if deep and (found := sha256_of(path, watch or ProgressObserver())) != file.sha256:
-                raise _damaged(model_id, f"{path} has sha256 {found}", file.sha256)
+        self._files(model_id).verify(watch or ProgressObserver(), deep=deep)
 
     def intact_files(self, model_id: ModelId, watch: ProgressObserver) -> dict[str, tuple[Path, str]]:
         """The files that match the manifest, by name, with their SHA-256. Reads only those that changed after it did.
@@ -301,18 +167,7 @@ class ModelStore:
         Raises:
             UnknownModel: the model is not stored here.
         """
-        directory, intact = self._place(model_id), dict[str, tuple[Path, str]]()
-        files, verified_ns = self._require(model_id).info.files, (directory / MANIFEST).stat().st_mtime_ns
-        for file in files:
-            path = directory / file.name
-            with suppress(OSError):
-                status = path.stat()
-                # A new hard link changes ctime, too.
-                changed_ns = max(status.st_mtime_ns, changed_at_ns(path) if status.st_nlink == 1 else 0)
-                is_whole = status.st_size == file.size_bytes and is_readable(path)
-                if is_whole and (changed_ns < verified_ns or sha256_of(path, watch) == file.sha256):
-                    intact[file.name] = path, file.sha256
-        return intact
+        return self._files(model_id).intact(watch)
 
     def verify_pieces(
         self, model_id: ModelId, choose: Callable[[PieceIndex], Sequence[Piece]], watch: ProgressObserver
@@ -328,11 +183,7 @@ class ModelStore:
         if whole is None:
             return
         for piece in self._verified[model_id].verify(whole, choose(whole.index), watch):
-            with suppress(OSError):
-                os.utime(whole.files / MANIFEST, (_LONG_AGO, _LONG_AGO))  # so that the next pull reads all files
-            raise _damaged(
-                model_id, f"{whole.path(piece)} is damaged after byte {piece.offset}", "the file that was pulled"
-            )
+            StoredFiles(whole.files, whole.info).reject(f"{whole.path(piece)} is damaged after byte {piece.offset}")
 
     def read_chunk(self, request: ModelChunkRequest) -> ModelChunk:
         """Read a range of a file for a peer. Only files in the manifest can be read, so a peer cannot choose a path.
@@ -342,33 +193,7 @@ class ModelStore:
             BadInput: the model has no such file, or the range is outside it.
             CorruptModel: the file is shorter than it should be.
         """
-        info = self._require(request.model_id).info
-        if info.card.digest != request.digest:
-            raise UnknownModel(
-                f"{request.model_id} with digest {request.digest[:16]}…",
-                expected=f"{info.card.digest[:16]}…, which this node holds",
-                do="ask what this node holds now",
-            )
-        file = next((file for file in info.files if file.name == request.name), None)
-        if file is None:
-            raise BadInput(f"{request.model_id} has no file {request.name!r}", expected="one that its manifest lists")
-        length = min(request.length, file.size_bytes - request.offset)
-        if length < 0:
-            raise BadInput(
-                f"offset {request.offset} in {file.name}", expected=f"at most {file.size_bytes}, the file's size"
-            )
-        path = self._place(request.model_id) / file.name
-        try:
-            descriptor = open_without_links(path)
-        except OSError as error:
-            raise _damaged(request.model_id, f"{path} cannot be opened ({error.strerror})", "a file") from error
-        try:
-            data = read_at(descriptor, request.offset, length)
-        finally:
-            os.close(descriptor)
-        if len(data) != length:
-            raise _damaged(request.model_id, f"{path} ends before byte {request.offset + length}", f"{file.size_bytes}")
-        return ModelChunk(data)
+        return self._files(request.model_id).read_chunk(request)
 
     def partial(self, model_id: ModelId) -> PartialModel:
         """The directory for the model while it is unfinished. It may not exist."""
@@ -386,7 +211,7 @@ class ModelStore:
             DeadlineExceeded: another process still has the lock after `wait_seconds`.
             NoRoom: the disk is full. The files so far are kept for the next attempt.
         """
-        with disk_errors(self.root, model_id), self._lock(model_id, watch, wait_seconds):
+        with disk_errors(self.root, model_id), self.directory.lock(model_id, watch, wait_seconds):
             staging = self.partial(model_id)
             if (staging.root / _REPLACED).exists():  # a pull was killed between two renames, or just after them
                 if self._place(model_id).exists():
@@ -422,17 +247,7 @@ class ModelStore:
                 expected="no such directory",
                 do=f"`meshinfer models rm {model_id}`, or delete it by hand",
             )
-        files: list[ModelFile] = []
-        for path in named_files(staging.files):
-            name = stored_name(path)
-            found = verify_download(path, f"{name} of {model_id}", promised.get(name), watch)
-            files.append(ModelFile(name, path.stat().st_size, found))
-        if not as_listed:
-            belonging = {stored_name(path) for path in model_files(staging.files)}
-            files = [file for file in files if file.name in belonging]
-        _delete_others(staging.files, {file.name for file in files})
-        staging.record_trust()
-        check_model(staging.files, trusts_code=staging.trusts_code or as_listed)
+        files = staging.finish(promised, watch, as_listed=as_listed)
         repository = staging.source.removeprefix("hub ") if staging.source.startswith("hub ") else ""
         pulled = (
             (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self.pull_time_ms(model_id), repository[:200])
@@ -480,12 +295,12 @@ class ModelStore:
     def update_hub_copies(self, added: HubCopy | None = None) -> None:
         """Record what a pull has added to the hub's cache, and delete our files there that no stored model has."""
         if added or (self.root / LEDGER).exists():
-            with suppress(OSError), self._lock(ModelId(LEDGER), ProgressObserver(), PULL_WAIT_SECONDS):
+            with suppress(OSError), self.directory.lock(ModelId(LEDGER), ProgressObserver(), PULL_WAIT_SECONDS):
                 update_ledger(self.root, self.manifests(), added)
 
     def clock_ms(self) -> int:
         """Unix time, or more if another node's clock is ahead."""
-        return max(_wall_clock_ms(), self._latest_observed_ms() + 1)
+        return self._clock.now_ms()
 
     def pull_time_ms(self, model_id: ModelId) -> int:
         """The time of a pull, as a hybrid logical clock: later than every version that this node has seen."""
@@ -494,16 +309,7 @@ class ModelStore:
 
     def observe_pull_time(self, pulled_at_ms: int) -> None:
         """Record the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
-        if pulled_at_ms > _wall_clock_ms() and pulled_at_ms > self._latest_observed_ms():
-            with suppress(OSError, Refused):
-                self.directory.create()
-                write_atomically(self.root / _LATEST_PULL, str(min(pulled_at_ms, 2**52)).encode())
-
-    def _latest_observed_ms(self) -> int:
-        try:
-            return int((self.root / _LATEST_PULL).read_bytes())
-        except (OSError, ValueError):
-            return 0
+        self._clock.observe(pulled_at_ms)
 
     def trust_code(self, model_id: ModelId) -> None:
         """Let the code that came with a stored model run on this node. Does nothing if it needs none.
@@ -512,12 +318,9 @@ class ModelStore:
             UnknownModel: the model is not stored here.
             CorruptModel: its code was changed since it was stored.
         """
-        directory = self._place(model_id)
-        for file in self._require(model_id).info.files:
-            if own_code.is_code(file.name) and sha256_of(directory / file.name, ProgressObserver()) != file.sha256:
-                raise _damaged(model_id, f"{directory / file.name} was changed", "the file that was pulled")
+        self._files(model_id).verify_code()
         with disk_errors(self.root):
-            own_code.trust_code(directory)
+            own_code.trust_code(self._place(model_id))
 
     def require_trusted(self, model_id: ModelId) -> None:
         """Check that a stored model needs no code, or only code that is trusted on this node.
@@ -543,7 +346,7 @@ class ModelStore:
             UnknownModel: the model is not stored here.
             CorruptModel: its files have changed.
         """
-        with disk_errors(self.root), self._lock(model_id, watch, REMOVE_WAIT_SECONDS):
+        with disk_errors(self.root), self.directory.lock(model_id, watch, REMOVE_WAIT_SECONDS):
             manifest = self._require(model_id)
             if not is_needed(manifest.info):  # another process was faster
                 return manifest.info
@@ -577,21 +380,21 @@ class ModelStore:
             if self._remove_cache(model_id):
                 return
             raise self._unknown(model_id)
-        with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
+        with disk_errors(self.root, model_id), self.directory.lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._remove_place(model_id)
             PartStore(self.root).remove(model_id)
         self._remove_cache(model_id)
 
     def remove_whole(self, model_id: ModelId) -> None:
         """Delete a complete model, also from the hub's cache, and keep its parts. Raises as `remove`."""
-        with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
+        with disk_errors(self.root, model_id), self.directory.lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._require(model_id)
             self._remove_place(model_id)
         self.update_hub_copies()
 
     def remove_automatic(self, model_id: ModelId, is_deleted: Callable[[ModelInfo], bool]) -> None:
         """Delete the copies that no user has pulled, of the versions that `is_deleted` accepts. Raises as `remove`."""
-        with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), 0.0):
+        with disk_errors(self.root, model_id), self.directory.lock(model_id, ProgressObserver(), 0.0):
             with suppress(CorruptModel):
                 if (held := self.manifest(model_id)) and held.provenance.is_automatic and is_deleted(held.info):
                     self._remove_place(model_id)
@@ -620,6 +423,9 @@ class ModelStore:
     def _place(self, model_id: ModelId) -> Path:
         return self.root / directory_name(model_id)
 
+    def _files(self, model_id: ModelId) -> StoredFiles:
+        return StoredFiles(self._place(model_id), self._require(model_id).info)
+
     def _require(self, model_id: ModelId) -> Manifest:
         manifest = self.manifest(model_id)
         if manifest is None:
@@ -641,65 +447,3 @@ class ModelStore:
         manifest = decode_manifest(read_file(path), str(path.parent))
         self._manifests[path] = (seen, manifest)
         return manifest
-
-    @contextmanager
-    def _lock(self, model_id: ModelId, watch: ProgressObserver, wait_seconds: float) -> Generator[None]:
-        self.directory.create()
-        path = self.root / ".locks" / f"{directory_name(model_id)}.lock"
-        # thread_local=False: an async caller may acquire and release the lock in different worker threads.
-        lock = FileLock(path, thread_local=False)
-        deadline = time.monotonic() + wait_seconds
-        while True:
-            try:
-                lock.acquire(timeout=max(0.0, min(_LOCK_POLL_SECONDS, deadline - time.monotonic())))
-                break
-            except Timeout:
-                watch(f"waiting for another pull of {model_id}")
-                if time.monotonic() >= deadline:
-                    raise DeadlineExceeded(
-                        f"another process has been changing {model_id} for {wait_seconds:.0f} s",
-                        do="wait for it, or end it, and try again",
-                    ) from None
-            except (OSError, NotImplementedError) as error:
-                name = f"meshinfer-{user_id()}-{digest_hex(os.fsencode(path.resolve()))}.lock"
-                local = Path(tempfile.gettempdir(), name)
-                number = error_number(error) if isinstance(error, OSError) else errno.ENOSYS
-                if number not in _NO_LOCKS or lock.lock_file == str(local):
-                    raise
-                lock = FileLock(local, thread_local=False)  # a network disk without locks: exclude this machine's pulls
-        try:
-            yield
-        finally:
-            lock.release()
-
-
-def _wall_clock_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
-def _delete_others(directory: Path, names: Collection[str]) -> None:
-    """Delete everything below `directory` except the files with these names."""
-    for path in sorted(directory.rglob("*"), reverse=True):  # contents before their directory
-        if path.is_dir() and not is_link(path):
-            if not any(path.iterdir()):
-                remove_tree(path)
-        elif path.relative_to(directory).as_posix() not in names:
-            remove(path)
-
-
-def _read_note(root: Path) -> tuple[str, str]:
-    """The id and source of an unfinished model; both empty if there is none."""
-    try:
-        model_id, _, source = (root / _NOTE).read_text(encoding="utf-8").partition("\n")
-    except (OSError, UnicodeDecodeError):
-        return "", ""
-    return model_id, source
-
-
-def _damaged(model_id: ModelId, what: str, expected: str) -> CorruptModel:
-    return CorruptModel(
-        what,
-        expected=expected,
-        do=f"`meshinfer models pull {model_id}` repairs it from its source; to copy it from another node instead, "
-        f"`meshinfer models rm {model_id}`, then `meshinfer models pull {model_id}`",
-    )

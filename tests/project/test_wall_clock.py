@@ -25,7 +25,7 @@ MAY_READ_IT = {
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
     "models/progress.py": "age of a file",
     "models/record_files.py": "order of changes to a name: each is stamped later than the one that it replaces",
-    "models/store.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
+    "models/pull_clock.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
     "runner.py": "age of a file",
     "serving/caches/control.py": "order of clears and switches: a hybrid logical clock, as for a model's versions",
     "serving/placement/waiting.py": "the time since which a node is missing, in messages",

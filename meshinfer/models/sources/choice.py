@@ -21,6 +21,7 @@ from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.hub_copies import HubCopy
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
 from meshinfer.models.sources.gguf import GgufSource
@@ -36,7 +37,7 @@ from meshinfer.models.sources.other_stores import (
 )
 from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
-from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.store import ModelStore
 from meshinfer.system.file_names import is_absolute, is_native_path, typed_path
 
 _REVISION = re.compile(r"[/\\]snapshots[/\\][0-9a-f]{40}")

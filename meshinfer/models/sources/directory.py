@@ -40,9 +40,9 @@ from meshinfer.models.formats.filenames import (
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
 from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.manifest import Manifest
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.local_files import make_plain, state_of, take_file
-from meshinfer.models.store import PartialModel
 from meshinfer.system.files import alias, remove, remove_tree, temporary_directory
 
 

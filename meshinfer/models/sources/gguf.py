@@ -23,10 +23,10 @@ from meshinfer.models.formats.gguf import gguf_parts, read_header, read_model_he
 from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.projector import Projector, chosen_projector
 from meshinfer.models.manifest import Manifest
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.local_files import blob_digest, state_of, take_file
 from meshinfer.models.sources.quantisations import is_model, typed_name
-from meshinfer.models.store import PartialModel
 from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import is_readable, move, remove, remove_tree
 

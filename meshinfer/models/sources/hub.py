@@ -54,6 +54,7 @@ from meshinfer.models.formats.vision import PROCESSOR_CONFIGS, VISION_FAMILIES
 from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.hub_copies import HubCopy, main_revision
 from meshinfer.models.manifest import Manifest, has_gguf, has_projector
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
 from meshinfer.models.sources.gguf import take_gguf
@@ -63,7 +64,6 @@ from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
 from meshinfer.models.sources.local_files import blob_digest, state_of
 from meshinfer.models.sources.other_stores import newest_snapshot
 from meshinfer.models.sources.quantisations import split_tag
-from meshinfer.models.store import PartialModel
 from meshinfer.system.file_names import is_refused
 from meshinfer.system.files import HAS_SYMLINKS, clone, move, remove, temporary_directory
 

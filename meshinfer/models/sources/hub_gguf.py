@@ -21,12 +21,12 @@ from meshinfer.models.formats.gguf import (
     stored_gguf_names,
 )
 from meshinfer.models.formats.projector import chosen_projector
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import accepts_projector, derive_files
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.sources.quantisations import chosen_files, quantisation_of, split_tag, with_tag
-from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.file_names import is_refused
 from meshinfer.system.files import move, remove, remove_tree, temporary_directory

@@ -17,12 +17,12 @@ from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
 from meshinfer.models.formats.adapters import has_adapter, is_adapter_alone
 from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import gguf_files, gguf_headers
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository, missing_of_safetensors
-from meshinfer.models.store import PartialModel
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import temporary_directory

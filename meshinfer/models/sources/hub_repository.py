@@ -30,6 +30,7 @@ from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
 from meshinfer.models.formats.filenames import CONFIG, flat_name
 from meshinfer.models.formats.safetensors import MAX_HEADER_BYTES
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver, Stopped
 from meshinfer.models.sources.http_download import (
     BUSY,
@@ -45,7 +46,6 @@ from meshinfer.models.sources.http_download import (
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint, hub_answers, hub_errors
 from meshinfer.models.sources.local_files import take_file
 from meshinfer.models.sources.quantisations import split_tag, with_tag
-from meshinfer.models.store import PartialModel
 from meshinfer.system.files import is_readable, move, remove, resize
 
 MAIN = "main"

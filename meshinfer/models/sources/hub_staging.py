@@ -16,6 +16,7 @@ from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.filenames import TOKENIZER, is_gguf_weights, is_stored_weights, is_text_file, stored_name
 from meshinfer.models.formats.own_code import is_code
 from meshinfer.models.formats.runnable import named_files
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import read_description, write_description
 from meshinfer.models.pieces import PieceIndex, divide, with_checksums
 from meshinfer.models.progress import ProgressObserver
@@ -24,7 +25,7 @@ from meshinfer.models.sources.hub_gguf import gguf_files, tagged_id
 from meshinfer.models.sources.hub_headers import headers_of
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.staged_files import INDEX, SOURCE, window_among
-from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_uses
 from meshinfer.system.files import remove
 from meshinfer.wire.messages import ModelFile, ModelInfo

@@ -20,9 +20,9 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.config import plain_text
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver, read_chunks
 from meshinfer.models.sources.other_stores import hub_cache, lm_studio_folders
-from meshinfer.models.store import PartialModel
 from meshinfer.system.files import HAS_SYMLINKS, changed_at_ns, clone, link, move, remove, resize, symlink
 
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")

@@ -13,11 +13,11 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.modelfile import PARAMETERS, STORED_KEY
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import take_gguf
 from meshinfer.models.sources.local_files import state_of
 from meshinfer.models.sources.other_stores import OllamaModel
-from meshinfer.models.store import PartialModel
 from meshinfer.wire.model_records import ModelSettings
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p")

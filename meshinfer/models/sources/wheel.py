@@ -31,10 +31,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.gguf import stored_gguf_names
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver, read_chunks
 from meshinfer.models.sources.gguf import derive_files
 from meshinfer.models.sources.http_download import download, one_line, open_client, without_login
-from meshinfer.models.store import PartialModel
 from meshinfer.system.files import move, remove, sizes_below, temporary_directory
 from meshinfer.system.processes import run_watched, without_secrets
 

@@ -27,9 +27,10 @@ from meshinfer.models.engine_jobs import describe as describe_in_engine
 from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_stored_weights
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.manifest import Provenance, check_info, files_digest, text_files
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import FileRange, ReadChunk, read_ranges, with_retries
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import move, remove, remove_tree, temporary_directory

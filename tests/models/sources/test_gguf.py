@@ -20,6 +20,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
@@ -28,7 +29,7 @@ from meshinfer.models.sources.hub_pieces import HubPieces, contiguous_runs
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.sources.other_stores import not_stored
 from meshinfer.models.staged_files import staged_files
-from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ModelInfo
 from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
 from tests.engine.llama.tiny_models import tiny_model

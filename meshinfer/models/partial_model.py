@@ -1,0 +1,173 @@
+"""A model that is being pulled: the directory that its source fills, and notes for the next attempt.
+
+The next pull continues one that was killed. If the source has changed (another revision is another source), it starts
+from the beginning, so that two versions are never mixed.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from meshinfer.base.ids import ModelId
+from meshinfer.models.digests import verify_download
+from meshinfer.models.disk import directory_name
+from meshinfer.models.formats import own_code
+from meshinfer.models.formats.filenames import stored_name
+from meshinfer.models.formats.runnable import check_model, model_files, named_files
+from meshinfer.models.manifest import (
+    Provenance,
+)
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.system.files import (
+    is_link,
+    link,
+    move,
+    remove,
+    remove_tree,
+    write_atomically,
+)
+from meshinfer.wire.messages import ModelFile
+
+_HUB = "hub"
+_STATE = "state"
+_AUTOMATIC = "automatic"
+_NOTE = "source"
+"""A file in the directory of an unfinished model. It contains the model id, a line feed and the source."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartialModel:
+    """The directory of an unfinished model. Only the holder of the model's lock may use it."""
+
+    model_id: ModelId
+    root: Path
+    trusts_code: bool = False
+    """Whether the operator has allowed, for this pull, the model's own code to run on this node."""
+    provenance: Provenance = field(default_factory=Provenance)
+    replaces: bool = False
+    """Whether the model takes the place of a stored version."""
+    reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
+    """The intact files of that version by name, with their SHA-256."""
+    notes: list[str] = field(default_factory=list[str], compare=False)
+    """Messages about the model for the user. Sources add them."""
+    mesh_extras: Collection[str] = ()
+    """The extras of the mesh's nodes. A GGUF model that needs one of them is stored also if this node lacks it."""
+    mesh_memory_bytes: int = 0
+    """If the model is pulled in order to run now: all memory of the mesh. A larger GGUF model is refused."""
+    only_describes: bool = False
+    """Whether the model is not going to be stored, so that the headers of its weights are enough."""
+
+    @classmethod
+    def found_in(cls, root: Path) -> PartialModel | None:
+        """The model that a pull has begun in this directory, if any."""
+        model_id = ModelId(_read_note(root)[0])
+        return cls(model_id, root) if model_id and directory_name(model_id) == root.name else None
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the latest attempt was for an automatic copy."""
+        return (self.root / _AUTOMATIC).exists()
+
+    @property
+    def files(self) -> Path:
+        """The directory that becomes the model's directory."""
+        return self.root / "files"
+
+    @property
+    def scratch(self) -> Path:
+        """Temporary files of the source. They are kept for the next attempt and deleted when the model is published."""
+        return self.root / "scratch"
+
+    @property
+    def source(self) -> str:
+        """The source that was passed to `begin`; empty before that."""
+        return _read_note(self.root)[1]
+
+    @property
+    def hub(self) -> str:
+        """The address that was passed to `begin`: see `Manifest.hub`."""
+        note = self.root / _HUB
+        return note.read_text(encoding="utf-8") if note.exists() else ""
+
+    def begin(self, source: str, hub: str = "") -> None:
+        """Continue an earlier attempt from the same source, or start with empty directories."""
+        state = self.root / _STATE
+        has_changed = state.exists() and state.read_text(encoding="utf-8") != self.provenance.state
+        if _read_note(self.root) != (self.model_id, source) or has_changed:
+            remove_tree(self.root)
+            self.root.mkdir(parents=True)
+            (self.root / _NOTE).write_bytes(f"{self.model_id}\n{source}".encode())
+            if self.provenance.state:
+                state.write_text(self.provenance.state, encoding="utf-8")
+        if self.provenance.is_automatic:
+            (self.root / _AUTOMATIC).touch()
+        else:
+            remove(self.root / _AUTOMATIC)
+        remove(self.root / _HUB)
+        if hub:
+            (self.root / _HUB).write_text(hub, encoding="utf-8")
+        self.files.mkdir(exist_ok=True)
+        self.scratch.mkdir(exist_ok=True)
+        remove(self.files / own_code.DECISION)  # of an earlier attempt
+
+    def rename_source(self, source: str) -> None:
+        """Let `begin` continue this attempt under another name of its source."""
+        write_atomically(self.root / _NOTE, f"{self.model_id}\n{source}".encode())
+
+    def reuse(self, name: str, sha256: str) -> bool:
+        """Take a file from the stored version if it has this digest there. Returns whether it has."""
+        stored, known = self.reusable.get(name, (None, ""))
+        if stored is None or known != sha256:
+            return False
+        target = self.files / name
+        target.parent.mkdir(exist_ok=True)
+        remove(target)
+        if not link(stored, target):
+            move(Path(shutil.copyfile(stored, self.scratch / "reused")), target)
+        return True
+
+    def record_trust(self) -> None:
+        """Record that the downloaded code is trusted, if the operator allowed it for this pull."""
+        if self.trusts_code:
+            own_code.trust_code(self.files)
+
+    def finish(self, promised: Mapping[str, str], watch: ProgressObserver, *, as_listed: bool) -> list[ModelFile]:
+        """Verify and list the model's files, and delete all others. See `ModelStore.publish`."""
+        files: list[ModelFile] = []
+        for path in named_files(self.files):
+            name = stored_name(path)
+            found = verify_download(path, f"{name} of {self.model_id}", promised.get(name), watch)
+            files.append(ModelFile(name, path.stat().st_size, found))
+        if not as_listed:
+            belonging = {stored_name(path) for path in model_files(self.files)}
+            files = [file for file in files if file.name in belonging]
+        _delete_others(self.files, {file.name for file in files})
+        self.record_trust()
+        check_model(self.files, trusts_code=self.trusts_code or as_listed)
+        return files
+
+    def discard(self) -> None:
+        """Delete everything, so that the next attempt starts from the beginning."""
+        remove_tree(self.root, ignore_errors=True)
+
+
+def _delete_others(directory: Path, names: Collection[str]) -> None:
+    """Delete everything below `directory` except the files with these names."""
+    for path in sorted(directory.rglob("*"), reverse=True):  # contents before their directory
+        if path.is_dir() and not is_link(path):
+            if not any(path.iterdir()):
+                remove_tree(path)
+        elif path.relative_to(directory).as_posix() not in names:
+            remove(path)
+
+
+def _read_note(root: Path) -> tuple[str, str]:
+    """The id and source of an unfinished model; both empty if there is none."""
+    try:
+        model_id, _, source = (root / _NOTE).read_text(encoding="utf-8").partition("\n")
+    except (OSError, UnicodeDecodeError):
+        return "", ""
+    return model_id, source
