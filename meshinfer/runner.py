@@ -24,7 +24,6 @@ import argparse
 import json
 import logging
 import os
-import pkgutil
 import queue
 import socket
 import sys
@@ -412,7 +411,9 @@ def _tokenizer(directory: Path) -> str:
 
 def _convert(source: Path, target: Path, **options: bool) -> str:
     prepare_process(only_models=True)
-    pkgutil.resolve_name("meshinfer.engine.gguf:convert_gguf")(source, target, **options)
+    from meshinfer.engine.mlx.gguf.conversion import convert_gguf  # noqa: PLC0415 - after prepare_process
+
+    convert_gguf(source, target, **options)
     return json.dumps({"converted": str(target)})
 
 

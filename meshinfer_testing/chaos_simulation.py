@@ -39,7 +39,6 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
-from meshinfer.testing.machines import as_gguf, with_mixed_engines
 from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, run_repeatably
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.certificates import fingerprint
@@ -56,6 +55,7 @@ from meshinfer_testing.chaos import (
     Scenario,
     faults_not_made,
 )
+from meshinfer_testing.machine_cards import as_gguf, with_mixed_engines
 from meshinfer_testing.roles import Roles
 
 log = logging.getLogger(__name__)

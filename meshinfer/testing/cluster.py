@@ -134,7 +134,7 @@ class Cluster:
             clocks: by node name, the clocks of nodes whose clocks are wrong (`testing.clocks`).
             settings: of all agents, where they differ from the defaults.
             mlx_channels: that all nodes allow.
-            equip: changes the first card of each node, to give it other engines, devices or memory (`testing.machines`).
+            equip: changes the first card of each node, to give it other engines, devices or memory.
         """
         self.network = SimNetwork(rng)
         self.probes = SimProbes(truth, rng) if truth else None

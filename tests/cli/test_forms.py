@@ -20,10 +20,10 @@ from meshinfer.models.forms import chosen_form
 from meshinfer.models.sources.quantisations import chosen_files, split_tag
 from meshinfer.system.host import is_windows
 from meshinfer.system.nvidia import cuda_build
-from meshinfer.testing.machines import gaming_pc, macbook, windows_laptop, without_llama
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer_testing.hub_server import HubServer, Reply, hub_server
+from meshinfer_testing.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.engine.llama.tiny_models import tiny_model

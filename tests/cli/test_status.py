@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 
 from meshinfer.cli.status import bar, lost_with, mesh, nodes_table, round_trip
-from meshinfer.testing.machines import gaming_pc, macbook
 from meshinfer.topology.graph import card_to_json
+from meshinfer_testing.machine_cards import gaming_pc, macbook
 
 
 def shown(renderable: RenderableType) -> str:

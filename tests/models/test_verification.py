@@ -15,7 +15,6 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.models.verification import VerifiedPieces
-from meshinfer.retired.model_files import PieceVerifier
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
@@ -66,10 +65,3 @@ def test_a_piece_that_arrives_during_a_failed_check_is_kept(model: WholeModel, m
     monkeypatch.setattr(verification, "is_intact", read_too_early)
     assert state.check(model, model.index.pieces[0], piece_buffer())
     assert state.verified == {0}
-
-
-def test_the_retired_verifier_finds_damage(model: WholeModel) -> None:
-    verifier, pieces = PieceVerifier(), model.index.pieces
-    assert not list(verifier.damaged(model, pieces, ProgressObserver()))
-    damage(model.files / "config.json")
-    assert [piece.file for piece in verifier.damaged(model, pieces, ProgressObserver())] == ["config.json"]

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import mlx.core as mx
 from mlx import nn
 from mlx_lm.generate import BatchGenerator
+from mlx_lm.models.cache import KVCache, RotatingKVCache
 
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
-from meshinfer.pipeline.batching import Forward
-from meshinfer.retired.batching import Batcher
+from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
 
@@ -34,6 +35,30 @@ def stepper_of(seat: LoadedSeat) -> Stepper:
     return Stepper(seat, max_rows=ROWS, max_tokens=ROWS * CHUNK, context_tokens=512)
 
 
+class LockstepBatch(MicroBatches):
+    """One micro-batch without a scheduler. `run` computes a forward pass, and returns the tokens that it has sampled."""
+
+    def __init__(self, run: Callable[[Forward], Sequence[int]], *, prompts_at_once: int, chunk_tokens: int) -> None:
+        super().__init__(1, prompts_at_once=prompts_at_once)
+        self.run, self.at_once, self.chunk_tokens = run, prompts_at_once, chunk_tokens
+        self.turns: list[int] = []
+
+    def advance(self) -> None:
+        """A token for each running sequence, then a chunk of the prompt whose turn it is."""
+        self.regroup()
+        for sessions in self.ready()[:1]:
+            for session, token in zip(sessions, self._compute(self.decode(sessions)), strict=True):
+                self.sampled(session, token)
+        prompts = list(self.prompts())[: self.at_once]
+        self.turns = [session for session in dict.fromkeys(self.turns + prompts) if session in prompts]
+        if self.turns:
+            self.turns.append(self.turns.pop(0))
+            self._compute(self.prefill(self.turns[-1], self.chunk_tokens))
+
+    def _compute(self, forward: Forward) -> Sequence[int]:
+        return self.run(replace(forward, tokens=mx.array([list(row) for row in forward.tokens], mx.int32)))
+
+
 class LocalPipeline:
     """All stages in one process, with greedy sampling."""
 
@@ -42,13 +67,12 @@ class LocalPipeline:
         self.tokens: list[int] = []
         self.log: list[StepControl] = []
         self.max_rows = stages[0].max_rows
-        at_once = min(2, self.max_rows) if stages[0].tolerates_padding else 1
-        self.batcher = Batcher(
-            self._forward, lambda: self.tokens, max_rows=self.max_rows, prompts_at_once=at_once, chunk_tokens=CHUNK
-        )
+        only_attends = all(isinstance(cache, KVCache | RotatingKVCache) for cache in stages[0].stage.make_cache())
+        at_once = min(2, self.max_rows) if only_attends else 1
+        self.batcher = LockstepBatch(self._forward, prompts_at_once=at_once, chunk_tokens=CHUNK)
         self.answers: dict[int, list[int]] = {}
 
-    def _forward(self, forward: Forward) -> None:
+    def _forward(self, forward: Forward) -> list[int]:
         control = StepControl(self.batcher.take_operations(), forward.cache, forward.rows, forward.samples)
         self.log.append(control)
         outputs: Any = ()
@@ -61,6 +85,7 @@ class LocalPipeline:
             self.tokens = found
             for (session, _, _), token in zip(forward.rows, found, strict=True):
                 self.answers.setdefault(session, []).append(token)
+        return self.tokens
 
     def run(self, count: int) -> dict[int, list[int]]:
         waiting = list(enumerate(EARLY, 1))

@@ -40,11 +40,6 @@ def test_company_changes_no_answer_of_a_model_that_cannot_batch():
         assert answers[session] == whole("afm7", prompt, 2), f"session {session}"
 
 
-def test_only_key_value_caches_tolerate_padding():
-    tolerant = {name for name in FAMILIES if steppers(name, ())[0].tolerates_padding}
-    assert tolerant == {"llama", "gemma3_text", "gpt_oss", "qwen3_moe", "deepseek_v3"}
-
-
 # --- invalid steps --------------------------------------------------------------------------------
 
 

@@ -12,11 +12,10 @@ from typing import Any, cast
 import pytest
 
 from meshinfer.engine.mlx.stepping import as_tensors
-from meshinfer.pipeline.batching import Forward
+from meshinfer.pipeline.batching import MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.retired.batching import RotatingMicroBatches
 from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY
@@ -126,34 +125,24 @@ def test_clients_take_turns_for_places():
 # --- the scheduler alone --------------------------------------------------------------------------
 
 
-def rows(forward: Forward | None) -> list[int]:
-    assert forward is not None
-    return [session for session, _, _ in forward.rows]
+def decode_all(batches: MicroBatches) -> list[list[int]]:
+    batches.regroup()
+    return [[session for session, _, _ in batches.decode(sessions).rows] for sessions in batches.ready()]
 
 
 def test_sessions_are_spread_over_micro_batches_and_stay_so():
-    batches = RotatingMicroBatches(3, prompts_at_once=4, chunk_tokens=8)
+    batches = MicroBatches(3, prompts_at_once=4)
     for session in range(1, 10):
         batches.insert(session, [session])
-    flying = [rows(batches.next_tokens()) for _ in range(3)]
+    flying = decode_all(batches)
     assert sorted(map(len, flying)) == [3, 3, 3]
-    assert batches.next_tokens() is None, "all are on their way"
+    assert not decode_all(batches), "all are on their way"
     ended = [session for group in flying[:2] for session in group]
     batches.remove(ended)
     for session in range(1, 10):
         batches.sampled(session, 5)
-    assert [len(rows(batches.next_tokens())) for _ in range(3)] == [1, 1, 1]
-    assert batches.next_tokens() is None
-
-
-def test_prompts_take_turns():
-    batches = RotatingMicroBatches(1, prompts_at_once=2, chunk_tokens=8)
-    for session, length in ((1, 41), (2, 17), (3, 9)):
-        batches.insert(session, [session] * length)
-    order: list[int] = []
-    while (forward := batches.next_chunk()) is not None:
-        order += rows(forward)
-    assert order == [1, 2, 1, 2, 1, 3, 1, 1]
+    assert [len(group) for group in decode_all(batches)] == [1, 1, 1]
+    assert not decode_all(batches)
 
 
 # --- in virtual time ------------------------------------------------------------------------------

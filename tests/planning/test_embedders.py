@@ -21,8 +21,8 @@ from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.machines import gaming_pc, gguf_model, macbook, old_laptop
 from meshinfer.topology.card import NodeCard
+from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook, old_laptop
 from tests.planning.planning_cases import mesh
 
 

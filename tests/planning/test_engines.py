@@ -28,10 +28,10 @@ from meshinfer.planning.repair import repairs
 from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.machines import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
 from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
+from meshinfer_testing.machine_cards import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
 from tests.planning.planning_cases import mesh
 
 SMALL, MEDIUM, LARGE = gguf_model(32, 4096, 14_336), gguf_model(64, 5120, 27_648), gguf_model(80, 8192, 28_672)

@@ -13,7 +13,10 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan
 from meshinfer.planning.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.machines import (
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement
+from meshinfer_testing.machine_cards import (
     gaming_pc,
     gguf_model,
     macbook,
@@ -22,9 +25,6 @@ from meshinfer.testing.machines import (
     windows_laptop,
     without_llama,
 )
-from meshinfer.topology.card import NodeCard
-from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import Placement
 from tests.planning.planning_cases import mesh
 
 MAC, WIN, PC = macbook(), windows_laptop(), gaming_pc()

@@ -1,8 +1,9 @@
-"""Retired code of the first release does what it did. `test_renamed.py` checks only that it exists."""
+"""Retired code of the releases does what it did. `test_renamed.py` checks only that it exists."""
 
 from __future__ import annotations
 
 import copy
+import socket
 import subprocess
 import sys
 from dataclasses import replace
@@ -15,9 +16,14 @@ from unittest.mock import Mock, create_autospec
 import pytest
 
 from meshinfer.config import Settings
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.planning.workload import Constraints
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.wire.steps import CacheOperation
+from tests.models.test_verification import damage, model
+
+__all__ = ["model"]
 
 
 def old(name: str) -> Any:
@@ -202,3 +208,51 @@ def test_a_held_seat_has_its_flags_and_flat_fields() -> None:
     assert (changed.sessions, changed.loaded, seat.sessions) == (4, True, 3)
     standby = held_seat.standby(key("1f" * 8, -1, 0), Mock(), {MAIN_POOL: 10}, 0.0)
     assert (standby.is_standby, standby.state, standby.promised_bytes, standby.warm_bytes) == (True, "loading", 0, 10)
+
+
+def test_the_retired_verifier_finds_damage(model: WholeModel) -> None:
+    verifier, pieces = old("models.parts:PieceVerifier")(), model.index.pieces
+    assert not list(verifier.damaged(model, pieces, ProgressObserver()))
+    damage(model.files / "config.json")
+    assert [piece.file for piece in verifier.damaged(model, pieces, ProgressObserver())] == ["config.json"]
+
+
+def test_use_is_timed_from_its_first_look() -> None:
+    use = old("serving.placement.demand:Use")().seen(0, 4, 10.0).seen(0, 4, 11.0)
+    assert (use.is_idle_for(5, 14.9), use.is_idle_for(5, 15.0)) == (False, True)
+    busy = use.seen(5, 4, 16.0).seen(6, 4, 18.0)
+    assert not busy.is_idle_for(0, 20.0)
+    assert (busy.has_queue_for(3, 18.9), busy.has_queue_for(3, 19.0)) == (False, True)
+    assert not busy.seen(4, 4, 20.0).has_queue_for(0, 20.0)
+
+
+def test_the_retired_functions_of_the_piece_process_work() -> None:
+    send, receive = (old(f"serving.model_files.piece_messages:{name}") for name in ("send", "receive"))
+    ours, theirs = socket.socketpair()
+    with ours:
+        send(ours, b"hello")
+    with theirs:
+        assert [receive(theirs), receive(theirs)] == [(b"hello", None), (None, None)]
+
+
+def use_batches() -> None:
+    batches = old("engine.batching:MicroBatches")(1, prompts_at_once=2, chunk_tokens=8)
+    for session, length in ((1, 41), (2, 17), (3, 9)):
+        batches.insert(session, [session] * length)
+    assert [forward.rows[0][0] for forward in iter(batches.next_chunk, None)] == [1, 2, 1, 2, 1, 3, 1, 1]
+
+    passes: list[Any] = []
+    batcher = old("engine.batching:Batcher")(passes.append, lambda: [9], max_rows=1, prompts_at_once=1, chunk_tokens=8)
+    batcher.insert(1, [5, 6, 7])
+    for _ in range(3):
+        batcher.advance()
+    assert [forward.tokens.tolist() for forward in passes] == [[[5, 6]], [[7]], [[9]]]
+
+    steppers = import_module("tests.pipeline.local_pipeline").steppers
+    names = ("llama", "gemma3_text", "nemotron_h")
+    assert [steppers(name, ())[0].tolerates_padding for name in names] == [True, True, False]
+
+
+@pytest.mark.posix("it imports mlx-lm as programs of the releases did, which fails on Windows")
+def test_batches_choose_their_own_forward_passes() -> None:
+    with_engine(use_batches)

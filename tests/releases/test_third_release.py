@@ -7,6 +7,8 @@ It has settings, a remembered load, a GGUF file as it is, and the prefix cache o
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -59,3 +61,24 @@ def test_the_prefix_cache_of_llama_cpp_is_kept(opened: RunningAgent) -> None:
         done = meshinfer(*command, home=opened.home)
         assert done.returncode == 0, done.stderr
     assert_cache_hit(opened, "llama")
+
+
+@pytest.mark.slow
+def test_a_program_of_the_releases_loads_the_weights_and_then_the_tokenizer(tmp_path: Path) -> None:
+    """In a new process: llama.cpp's tokenizer crashes if it binds to the `gguf_get_key` of MLX."""
+    directory = copy_home("third", tmp_path) / "models" / "tiny-gguf"
+    program = """
+import sys
+from pathlib import Path
+from meshinfer.engine.interface import find_engine
+directory = Path(sys.argv[1])
+find_engine().describe(directory, "tiny", "")
+from meshinfer.engine.headers import checked_weights
+from meshinfer.engine.loader import load_seat
+from meshinfer.serving.text import TextModel
+load_seat(directory, 0, 1, computes_float32=True)
+TextModel.load(directory)
+print(*checked_weights(directory).all)
+"""
+    done = subprocess.run([sys.executable, "-c", program, directory], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (0, "model.gguf\n"), done.stderr

@@ -13,7 +13,6 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Workload
-from meshinfer.retired.sessions import Use
 from meshinfer.serving.placement.demand import LOOK_SECONDS, SPARE_SECONDS
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
@@ -152,12 +151,3 @@ def test_a_pinned_model_stays() -> None:
         assert len(second.instances()) == 1
 
     simulate(cluster(keep_alive_seconds=10.0, pinned_models=(SMALL_MODEL.model_id,)), scenario, 2)
-
-
-def test_use_is_timed_from_its_first_look() -> None:
-    use = Use().seen(0, 4, 10.0).seen(0, 4, 11.0)
-    assert (use.is_idle_for(5, 14.9), use.is_idle_for(5, 15.0)) == (False, True)
-    busy = use.seen(5, 4, 16.0).seen(6, 4, 18.0)
-    assert not busy.is_idle_for(0, 20.0)
-    assert (busy.has_queue_for(3, 18.9), busy.has_queue_for(3, 19.0)) == (False, True)
-    assert not busy.seen(4, 4, 20.0).has_queue_for(0, 20.0)

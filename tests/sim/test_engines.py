@@ -18,10 +18,10 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.election import elect
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.machines import as_gguf, cpu, gpu, speeds, with_llama
 from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
+from meshinfer_testing.machine_cards import as_gguf, cpu, gpu, speeds, with_llama
 from tests.sim.test_pool_growth import SMALL_POOL, answers, placement
 from tests.sim.whole_agents import simulate
 

@@ -11,8 +11,8 @@ from meshinfer.models.catalogue import FORMS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.machines import macbook, windows_laptop
 from meshinfer.topology.card import NodeCard
+from meshinfer_testing.machine_cards import macbook, windows_laptop
 from tests.sim.test_demand import ONE_PLACE, SLOW
 from tests.sim.whole_agents import SMALL_MODEL, simulate
 

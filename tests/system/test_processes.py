@@ -15,7 +15,6 @@ import pytest
 import trio.testing
 
 from meshinfer.base.errors import NoRoom, ProtocolError
-from meshinfer.renamed_imports import resolve
 from meshinfer.system import async_processes
 from meshinfer.system.processes import (
     PIPE,
@@ -121,13 +120,6 @@ def test_the_format_is_that_of_multiprocessing(pair: Pair) -> None:
     with Connection(pair[0].detach()) as other:
         MessageSocket(pair[1], LIMIT).send_bytes(b"hello")
         assert other.recv_bytes() == b"hello"
-
-
-def test_the_retired_functions_of_the_piece_process_work(pair: Pair) -> None:
-    send, receive = (resolve("serving.model_files.piece_messages", name) for name in ("send", "receive"))
-    send(pair[0], b"hello")
-    pair[0].close()
-    assert [receive(pair[1]), receive(pair[1])] == [(b"hello", None), (None, None)]
 
 
 @pytest.mark.parametrize(

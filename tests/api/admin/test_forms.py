@@ -16,9 +16,9 @@ from meshinfer.models.catalogue import FORMS
 from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.testing.machines import windows_laptop
 from meshinfer.topology.card import TransferReport
 from meshinfer_testing.backend import FakeBackend
+from meshinfer_testing.machine_cards import windows_laptop
 from tests.api.api_server import MODEL, running
 
 ALIAS = "qwen3-0.6b"

@@ -17,12 +17,12 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.gguf_model import derive_files
 from meshinfer.engine.mlx.describe import describe_model, describe_with_uses
+from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.formats.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.retired.gguf_conversion import convert_gguf
 from tests.engine.mlx.gguf.test_convert import HEADS, HIDDEN, KV_HEADS, TinyGguf
 from tests.engine.mlx.tiny_models import write_model
 

@@ -25,7 +25,6 @@ from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.retired.batching import Batcher
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.arithmetic import Arithmetic
@@ -34,6 +33,7 @@ from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import config_of, make_model
+from tests.pipeline.local_pipeline import LockstepBatch
 from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -62,18 +62,14 @@ def test_the_counted_memory_is_close_to_the_peak(
     seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True, kv_format=kv_format)
     limit = sessions * PREFILL_CHUNK_TOKENS
     stepper = Stepper(seat, max_rows=sessions, max_tokens=limit, context_tokens=context)
-    tokens: list[int] = []
 
-    def forward(step: Forward) -> None:
+    def forward(step: Forward) -> list[int]:
         control = StepControl(batcher.take_operations(), step.cache, step.rows, step.samples)
         outputs: Any = stepper.run(control, *stepper.accept(control, as_tensors([step.tokens])))
         mx.eval(outputs)
-        if step.samples:
-            tokens[:] = [1] * len(step.rows)
+        return [1] * len(step.rows)
 
-    batcher = Batcher(
-        forward, lambda: tokens, max_rows=sessions, prompts_at_once=sessions, chunk_tokens=PREFILL_CHUNK_TOKENS
-    )
+    batcher = LockstepBatch(forward, prompts_at_once=sessions, chunk_tokens=PREFILL_CHUNK_TOKENS)
     for session in range(1, sessions + 1):
         batcher.insert(session, [7] * (context - 20))
         batcher.advance()  # the next one joins while this one is read

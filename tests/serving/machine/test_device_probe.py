@@ -16,9 +16,9 @@ from meshinfer.base.units import GIB
 from meshinfer.serving.machine import speed_probe
 from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
 from meshinfer.serving.machine.speed_probe import GAVE_WAY_SECONDS, device_probe
-from meshinfer.testing.machines import gaming_pc, speeds
 from meshinfer.topology.placement import DeviceLayers, Offload, Seat
 from meshinfer.wire.speed_probe import LayerShape
+from meshinfer_testing.machine_cards import gaming_pc, speeds
 from tests.serving.machine.test_speed_probe import (
     CARD,
     KEY,

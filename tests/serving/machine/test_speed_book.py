@@ -20,10 +20,10 @@ from meshinfer.serving.machine.speed_book import (
     wanted_kinds,
 )
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.machines import cpu, gguf_model, speeds, with_llama
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
+from meshinfer_testing.machine_cards import cpu, gguf_model, speeds, with_llama
 
 SPEED = NodeSpeed(1e9, 1e11, 1e-4)
 WANTED = {"q4g64": LayerShape(), "float32": LayerShape()}

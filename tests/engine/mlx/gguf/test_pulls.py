@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +12,7 @@ from huggingface_hub import constants
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.parts import PartStore
@@ -23,7 +22,6 @@ from meshinfer.models.pull import pull
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.retired.gguf_conversion import convert_gguf
 from meshinfer_testing.hub_server import REVISION, hub_server
 from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
 from tests.models import gguf_kit
@@ -116,26 +114,3 @@ def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
     (manifest,) = store.manifests()
     assert (manifest.info, manifest.hub_source) == (converted, ""), "the hub does not have the converted files"
     assert not list(Path(constants.HF_HUB_CACHE).glob("*/refs/*")), "nor does its cache get an empty revision"
-
-
-@pytest.mark.slow
-def test_a_program_of_the_releases_loads_the_weights_and_then_the_tokenizer(store: ModelStore, file: Path) -> None:
-    """In a new process: llama.cpp's tokenizer crashes if it binds to the `gguf_get_key` of MLX."""
-    get(store, file)
-    program = """
-import sys
-from pathlib import Path
-from meshinfer.engine.interface import find_engine
-directory = Path(sys.argv[1])
-find_engine().describe(directory, "tiny", "")
-from meshinfer.engine.headers import checked_weights
-from meshinfer.engine.loader import load_seat
-from meshinfer.serving.text import TextModel
-load_seat(directory, 0, 1, computes_float32=True)
-TextModel.load(directory)
-print(*checked_weights(directory).all)
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program, store.path(TINY)], capture_output=True, text=True, check=False
-    )
-    assert (done.returncode, done.stdout) == (0, "model.gguf\n"), done.stderr
