@@ -17,18 +17,9 @@ from meshinfer.models.disk import directory_name
 from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import stored_name
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
-from meshinfer.models.manifest import (
-    Provenance,
-)
+from meshinfer.models.manifest import Provenance
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.system.files import (
-    is_link,
-    link,
-    move,
-    remove,
-    remove_tree,
-    write_atomically,
-)
+from meshinfer.system.files import is_link, link, move, remove, remove_tree, write_atomically
 from meshinfer.wire.messages import ModelFile
 
 _HUB = "hub"

@@ -7,9 +7,7 @@ from contextlib import suppress
 
 from meshinfer.base.errors import Refused
 from meshinfer.models.disk import ModelsDirectory
-from meshinfer.system.files import (
-    write_atomically,
-)
+from meshinfer.system.files import write_atomically
 
 
 class PullClock:

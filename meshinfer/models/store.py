@@ -49,14 +49,7 @@ from meshinfer.models.pull_clock import PullClock
 from meshinfer.models.stored_files import StoredFiles
 from meshinfer.models.stored_pieces import WholeModel, read_index, write_index
 from meshinfer.models.verification import VerifiedPieces
-from meshinfer.system.files import (
-    move,
-    read_file,
-    remove_tree,
-    sizes_below,
-    status_of,
-    write_atomically,
-)
+from meshinfer.system.files import move, read_file, remove_tree, sizes_below, status_of, write_atomically
 from meshinfer.topology.card import HeldModel
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 

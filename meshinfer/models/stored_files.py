@@ -18,12 +18,7 @@ from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.system.files import (
-    changed_at_ns,
-    is_readable,
-    open_without_links,
-    read_at,
-)
+from meshinfer.system.files import changed_at_ns, is_readable, open_without_links, read_at
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 
 _LONG_AGO = 946_684_800

@@ -13,9 +13,7 @@ from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION
 from meshinfer.system.power import suspended_seconds
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.devices import MAIN_POOL, RAM_POOL
-from meshinfer.wire.runner_control import (
-    Heartbeat,
-)
+from meshinfer.wire.runner_control import Heartbeat
 
 _SUSPEND_SECONDS = 10.0
 SHARE_AFTER_OUT_OF_MEMORY = 0.8

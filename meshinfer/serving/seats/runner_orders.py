@@ -12,11 +12,7 @@ from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.runner_progress import offload_seconds
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import LLAMA_ENGINE
-from meshinfer.wire.runner_control import (
-    LoadSeat,
-    Rebind,
-    StepsInFlight,
-)
+from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
 
 
 def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Path | None) -> LoadSeat:
