@@ -15,7 +15,7 @@ from meshinfer.planning.preview_texts import refused
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.machines import gguf_model, macbook
+from meshinfer_testing.machine_cards import gguf_model, macbook
 from tests.planning.planning_cases import mesh
 
 PLAIN = model_card((20 * MIB,) * 2, kv_elements_per_token=1024)
