@@ -20,9 +20,8 @@ from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost
 from meshinfer.cli.agent_client import events_in, get, given, open_stream, post_and_wait
 from meshinfer.cli.agent_lookup import mesh_names
 from meshinfer.cli.autostart import provide_model
-from meshinfer.cli.background import api_key_of, ensure_agent
-from meshinfer.cli.leave import end_agent
-from meshinfer.cli.load import engine_wishes
+from meshinfer.cli.background import api_key_of, end_agent, ensure_agent
+from meshinfer.cli.instances import engine_wishes
 from meshinfer.cli.model_choice import weights_to_get
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.stale_agent import update_agent

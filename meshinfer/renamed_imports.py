@@ -70,6 +70,8 @@ class _ModuleWithOldNames(ModuleType):
 
     def __setattr__(self, name: str, value: object) -> None:
         if self._forwards(name) and (place := _new_place(self._below_package(), name)):
+            if value is place[0]:  # importing the module `cli.app` must not replace the object `cli.app`
+                return
             with suppress(AttributeError):
                 self._replaced[self.__name__, name].append(getattr(*place))
             setattr(*place, value)

@@ -1,13 +1,13 @@
 """The command line, for people and scripts.
 
-    up                                   runs the agent; the only command that imports it
-    leave                                ends the agent of a home
-    join, invite                         write and read the mesh key of a home; work without an agent
-    models                               lists, downloads and deletes the models of a home; works without an agent
-    status, plan, chat, unload, bench    send requests to a running agent, like any HTTP client
+    app                                       the list of commands; nothing else imports one
+    up, chat, plan, bench.command, …          commands: each reads options, sends requests and displays the result
+    autostart, pulling, instances, streaming  get an agent, a model's files, a loaded model and a response
+    agent_lookup, background, agent_client    find, start and call an agent
+    options, settings_file, terminal          input and output
 
-Each command is a module that reads options, sends requests and displays the result. Slow imports are inside functions,
-so that `meshinfer --help` takes less than 0.3 s: importing the agent alone takes seconds.
+The Python API uses the modules below the commands. Slow imports are inside functions, so that `meshinfer --help`
+takes less than 0.3 s: importing the agent alone takes seconds.
 
 Exit codes: 0 success; 1 failure, explained on standard error; 2 invalid command line. Standard output contains only
 results, so that `--json` can be piped.
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import sys
 
-from meshinfer.cli.app import app
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, repeat_lost_interrupts
 from meshinfer.system.terminal import use_any_encoding
@@ -25,6 +24,8 @@ from meshinfer.system.terminal import use_any_encoding
 
 def main() -> None:
     """The `meshinfer` command."""
+    from meshinfer.cli.app import app  # noqa: PLC0415 - the Python API uses this package without its commands
+
     use_any_encoding()
     raise_open_files_limit()
     repeat_lost_interrupts()

@@ -17,7 +17,14 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
+from meshinfer.base.errors import (
+    ERRORS_BY_CODE,
+    BadInput,
+    DeadlineExceeded,
+    MeshinferError,
+    PeerLost,
+    ProtocolError,
+)
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
 from meshinfer.system.sockets import REFUSALS_ARE_SLOW
@@ -310,3 +317,10 @@ def instances_of(url: str, api_key: str, model: str) -> list[Any]:
     """The instances of a model that are not broken."""
     found = get(url, api_key, "/instance")["instances"]
     return [each for each in found if each["model_id"] == model and each["state"] != "broken"]
+
+
+def instances_here(api: str, api_key: str, model: str) -> list[dict[str, Any]]:
+    """The model's instances of which the agent's machine has a seat."""
+    here = own_node_ids(api, api_key)
+    instances = (each for each in get(api, api_key, "/instance")["instances"] if each["model_id"] == model)
+    return [each for each in instances if any(seat["node_id"] in here for seat in each["seats"])]

@@ -15,11 +15,16 @@ from urllib.parse import quote
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
-from meshinfer.transport.home_lock import agent_runs, api_of
+from meshinfer.cli.options import (
+    DEFAULT_API_URL,
+    home_or_default,
+)
+from meshinfer.cli.settings_file import settings_of
+from meshinfer.transport.home_lock import agent_runs, api_of, models_of
 
 if TYPE_CHECKING:
     from meshinfer.api.model_names import MeantModel, ModelNames
+    from meshinfer.models.store import ModelStore
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -150,3 +155,11 @@ def _catalogue(url: str, api_key: str) -> Any:
         raise
     except MeshinferError:  # the next request reports the error
         return {}
+
+
+def store_of(home: Path | None) -> ModelStore:
+    """The model store of a home: that of its running agent, or else the one in its settings."""
+    from meshinfer.models.store import ModelStore
+
+    settings = settings_of(home)
+    return ModelStore(models_of(settings.home) or settings.models_path, settings.home)

@@ -12,13 +12,13 @@ from meshinfer.api.model_names import ModelNames
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.agent_lookup import home_names, mesh_names, update_selected, weights_of
+from meshinfer.cli.agent_lookup import home_names, mesh_names, store_of, update_selected, weights_of
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.forms import advise_if_slow, with_form
-from meshinfer.cli.load import Loader
+from meshinfer.cli.instances import Loader
 from meshinfer.cli.model_choice import id_or_name, model_to_get, name_to_get, whole_model
-from meshinfer.cli.models import get_model, pull_by_agent, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
+from meshinfer.cli.pulling import get_model, pull_by_agent
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.stale_agent import warn_of_other_version
 from meshinfer.cli.streaming import Dials

@@ -1,6 +1,6 @@
-"""The agent that `meshinfer run` starts: a detached `meshinfer up`, which outlives the terminal.
+"""Starts, restarts and ends the agent of a home.
 
-Its files in the home:
+The background agent is a detached `meshinfer up`, which outlives the terminal. Its files in the home:
 
     start.lock         held by the command that starts or restarts it, so that two commands start one agent
     agent.background   its process id; an agent with another id belongs to a terminal or a service
@@ -22,11 +22,9 @@ from urllib.parse import urlsplit
 import filelock
 import psutil
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
 from meshinfer.cli.agent_client import get, open_stream
-from meshinfer.cli.leave import end_agent
-from meshinfer.cli.load import is_answering
-from meshinfer.cli.service import await_service
+from meshinfer.cli.instances import is_answering
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.system.files import move
@@ -34,6 +32,7 @@ from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED, depends_o
 from meshinfer.system.privacy import touch_private
 from meshinfer.system.processes import Child, module_command, start_child
 from meshinfer.system.services import ServiceManager, service_manager
+from meshinfer.system.signals import ask_to_end, kill_command
 from meshinfer.system.sockets import listen
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
 
@@ -45,9 +44,13 @@ START_SECONDS = 660.0
 DISCOVERY_SECONDS = 5.0
 """How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
 delays the first response of a laptop that is alone."""
+LEAVE_SECONDS = 60.0
+"""Time limit for `end_agent`. The agent spends at most 45 s on handing over its seats and on its clients' responses, and then ends."""
+LOOK_SECONDS = 0.1
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
+_SERVICE_POLL_SECONDS = 0.5
 _PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
 _WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
 _PATH_VARIABLES = (
@@ -302,3 +305,57 @@ def _is_free(host: str, port: int) -> bool:
     except OSError:
         return False
     return True
+
+
+def end_agent(place: Path) -> None:
+    """Stop the agent of a home gracefully, and wait for it to exit.
+
+    Raises:
+        Refused: none runs, or it is another user's.
+        DeadlineExceeded: it does not end.
+    """
+    pid = pid_of(place)
+    if pid is None:
+        raise Refused(f"no agent runs in {place}", do="name the home of the agent with --home")
+    try:
+        agent = psutil.Process(pid)
+        ask_to_end(pid)
+    except (psutil.Error, OSError) as error:
+        raise Refused(
+            f"cannot send a signal to the agent (process {pid}): {error}",
+            do="run this as the user who started the agent",
+        ) from error
+    deadline = time.monotonic() + LEAVE_SECONDS
+    with err.status("leaving: moving layers to other nodes, finishing responses …"):
+        while _is_running(agent):
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    f"the agent (process {pid}) has not ended after {LEAVE_SECONDS:.0f} s",
+                    do=f"`{kill_command(pid)}` ends it",
+                )
+            time.sleep(LOOK_SECONDS)
+
+
+def _is_running(process: psutil.Process) -> bool:
+    """Whether the process still exists. Zombies do not count.
+
+    The lock on the home is not a reliable sign: it is released before the process has freed its memory.
+    """
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def await_service(manager: ServiceManager, home: Path) -> str:
+    """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
+    deadline = time.monotonic() + START_SECONDS
+    while (url := api_of(home)) is None:
+        time.sleep(_SERVICE_POLL_SECONDS)
+        if not manager.runs():
+            raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(
+                f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
+            )
+    return url

@@ -6,10 +6,8 @@ Without an agent, the commands change the home directly. The other nodes follow 
 from __future__ import annotations
 
 import os
-import socket
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -22,8 +20,9 @@ from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
 from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names
+from meshinfer.cli.home_cache import cache_in_home, clear_in_home, own_node_name
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption, home_or_default, model_name
-from meshinfer.cli.settings_file import VARIABLES, settings_of, store
+from meshinfer.cli.settings_file import VARIABLES, store
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.transport.home_lock import agent_runs
@@ -71,7 +70,7 @@ def cache(
                 raise typer.BadParameter(f"it belongs after `{context.invoked_subcommand}`", param_hint=option)
         return
     target = _target(api, api_key, home)
-    answer = get(target.url, api_key, "/cache") if target.url else _in_home(home)
+    answer = get(target.url, api_key, "/cache") if target.url else cache_in_home(home)
     if as_json:
         print_json(answer)
         return
@@ -105,8 +104,8 @@ def clear(
     model_id = model and _cached_model(target, model)
     if target.url:
         answer = delete(target.url, api_key, f"/cache?{urlencode(given(model=model_id, node=node))}")
-    elif node not in {None, _own_name(home)}:
-        raise BadInput(f"without an agent, only the node {_own_name(home)} can be named", do="run `meshinfer up`")
+    elif node not in {None, own_node_name(home)}:
+        raise BadInput(f"without an agent, only the node {own_node_name(home)} can be named", do="run `meshinfer up`")
     else:
         answer = clear_in_home(home, model_id or "", on_mesh=node is None)
     if as_json:
@@ -156,7 +155,7 @@ def _switch(target: _Target, *, on: bool, of_mesh: bool, as_json: bool) -> None:
     if target.url:
         answer = put(target.url, target.api_key, "/cache", {"enabled": on, "scope": "mesh" if of_mesh else "node"})
     else:
-        answer = _in_home(home, switch, has_cleared=not on)
+        answer = cache_in_home(home, switch, has_cleared=not on)
     if as_json:
         print_json(answer)
         return
@@ -191,44 +190,13 @@ def _cached_model(target: _Target, name: str) -> str:
     """Resolve `name` against the models of the mesh and of its caches."""
     from meshinfer.cli.model_choice import meant_among
 
-    answer = get(target.url, target.api_key, "/cache") if target.url else _in_home(target.home)
+    answer = get(target.url, target.api_key, "/cache") if target.url else cache_in_home(target.home)
     known = {each["model_id"] for node in answer["nodes"] for each in node["models"]}
     names = mesh_names(target.url, target.api_key, known) if target.url else home_names(target.home, "", known)
     model_id = meant_among(name, names).model_id
     if model_id not in names.held and "/" not in model_id:
         raise UnknownModel(f"there is no cache of a model {name!r}", do="`meshinfer cache` shows the cached models")
     return model_id
-
-
-def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> dict[str, Any]:
-    """Clear a model, or `ALL_MODELS`, in a home without an agent. `on_mesh`: other nodes follow at its next start."""
-
-    def clear_there(privacy: CachePrivacy) -> None:
-        if on_mesh:
-            privacy.adopt(privacy.rules.cleared(model_id, time.time_ns() // 1_000_000))
-        else:
-            privacy.clear(model_id)
-
-    return _in_home(home, clear_there, has_cleared=True)
-
-
-def _in_home(
-    home: Path | None, change: Callable[[CachePrivacy], None] = lambda _: None, *, has_cleared: bool = False
-) -> dict[str, Any]:
-    """What an agent of this home would answer after `change`, without the other nodes."""
-    from meshinfer.caches.privacy import CachePrivacy, report_json
-    from meshinfer.caches.store import BlockStore, cache_directory
-
-    settings = settings_of(home)
-    with closing(BlockStore(cache_directory(settings.home))) as blocks:
-        privacy = CachePrivacy(blocks, settings.home, settings.cache_limits)
-        change(privacy)
-        node = {"node_id": "", "name": _own_name(home), **report_json(privacy.report(), has_cleared=has_cleared)}
-    return {"mesh_enabled": not privacy.rules.is_off, "nodes": [node], "unreached": [], "replicas": []}
-
-
-def _own_name(home: Path | None) -> str:
-    return settings_of(home).name or socket.gethostname().partition(".")[0]
 
 
 def nodes_table(nodes: list[Any], now: float) -> Table:

@@ -34,8 +34,8 @@ from meshinfer.base.decoding import decode_text, is_misread
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.agent_lookup import agent_url, embedders, meant_model, model_capabilities
-from meshinfer.cli.extras import offering_extra
-from meshinfer.cli.load import engine_wishes
+from meshinfer.cli.engine.extras import offering_extra
+from meshinfer.cli.instances import engine_wishes
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,

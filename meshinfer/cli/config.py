@@ -16,6 +16,7 @@ from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import is_this_machine
 from meshinfer.cli.options import App, HomeOption, JsonOption, home_or_default
+from meshinfer.cli.pins import models_to_pin
 from meshinfer.cli.settings import (
     SECRETS,
     descriptions,
@@ -23,7 +24,6 @@ from meshinfer.cli.settings import (
     format_value,
     kinds,
     memory_shortage,
-    models_to_pin,
     parse_value,
     shown_name,
 )

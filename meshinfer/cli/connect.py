@@ -9,11 +9,10 @@ import typer
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context
+from meshinfer.cli.coding_agents import CODING_AGENTS, models_to_use, warn_of_short_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 from meshinfer.system.programs import user_shell
-
-# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 
 def connect(
@@ -38,7 +37,6 @@ def connect(
             expected=f"one of {', '.join(CLIENTS)}",
             do="most other programs have a setting for an OpenAI-compatible server: `meshinfer connect open-webui`",
         )
-    from meshinfer.cli.launch import CODING_AGENTS, models_to_use, warn_of_short_context
 
     url = agent_url(api, home)
     chosen = meant_model(url, api_key, model).name if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)

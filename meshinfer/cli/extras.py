@@ -2,47 +2,29 @@
 
 from __future__ import annotations
 
-import importlib
-import os
-import sys
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
-from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.cli.agent_client import get
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.engine.extras import (
+    EXTRA_NAMES,
+    add_extra,
+)
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.cli.terminal import Table, out, print_json
 from meshinfer.models.formats.extras import (
     HEIC,
-    HEIC_PACKAGE,
     LLAMA,
     VLM,
-    VLM_PACKAGE,
-    VLM_REQUIREMENTS,
-    VLM_VERSION,
-    install_command,
     installed_extras,
 )
-from meshinfer.system.installer import install_packages
-from meshinfer.system.terminal import is_terminal
-from meshinfer.transport.home_lock import api_of
 
-INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
-
-_Result = TypeVar("_Result")
-_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp", HEIC: f"{HEIC_PACKAGE} (GPL)"}
 _USES = {
     VLM: "for images, and for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
     LLAMA: "a second engine, for any GGUF file and any GPU",
     HEIC: "for HEIC photos on Python 3.15; older Pythons have a decoder without it",
 }
-_AGENT_LOOKS_SECONDS = 20.0
-"""How long to wait until the agent announces a new extra. It polls every 2 s, and first lists the devices of an engine."""
 
 app = App(help="List and install optional libraries for further models.", no_args_is_help=True)
 
@@ -51,7 +33,7 @@ app = App(help="List and install optional libraries for further models.", no_arg
 def list_extras(as_json: JsonOption = False) -> None:
     """List the extras, and whether this machine has them."""
     installed = installed_extras()
-    abouts = {name: f"{_NAMES[name]}, {use}" for name, use in _USES.items()}
+    abouts = {name: f"{EXTRA_NAMES[name]}, {use}" for name, use in _USES.items()}
     if as_json:
         print_json([{"name": name, "installed": name in installed, "about": about} for name, about in abouts.items()])
         return
@@ -68,73 +50,8 @@ def install(
     api_key: ApiKeyOption = "",
 ) -> None:
     """Install an extra on this machine, with pip or uv. A running agent uses it without a restart."""
-    if name not in _NAMES:
-        raise BadInput(f"there is no extra {name!r}", expected=" or ".join(_NAMES))
+    if name not in EXTRA_NAMES:
+        raise BadInput(f"there is no extra {name!r}", expected=" or ".join(EXTRA_NAMES))
     if name not in installed_extras():
-        _install(name, home_or_default(home), api_key)
+        add_extra(name, home_or_default(home), api_key)
     out.print(f"The extra {name} is installed.")
-
-
-def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _Result:
-    """Run `action`. If it needs an extra, offer to install that in a terminal, and run it again."""
-    try:
-        return action()
-    except MeshinferError as error:
-        # By its text, because the error may have come from another process, or be a planner's refusal.
-        needed = (name for name in _NAMES if f"`{install_command(name)}" in str(error))
-        extra = next((name for name in needed if name not in installed_extras()), None)
-        if extra is None or not _can_ask():
-            raise
-        err.print(printable(error.what.partition(". Run `")[0]) + ".", soft_wrap=True)
-        if not typer.confirm(f"Install {_NAMES[extra]} now?", default=True, err=True):
-            raise
-    _install(extra, home, api_key)
-    return action()
-
-
-def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:
-    """Say that a model needs `extra` for images, and offer to install that in a terminal. Text works without it."""
-    if extra not in _NAMES or extra in installed_extras():
-        return
-    err.print(printable(f"{model} takes images after `{install_command(extra)}`."), markup=False, soft_wrap=True)
-    if _can_ask() and typer.confirm(f"Install {_NAMES[extra]} now?", default=True, err=True):
-        _install(extra, home, api_key)
-
-
-def _can_ask() -> bool:
-    return is_terminal(sys.stdin) and err.is_terminal
-
-
-def _install(extra: str, home: Path, api_key: str) -> None:
-    install_extra(extra)
-    await_announcement(extra, home, api_key)
-
-
-def install_extra(extra: str) -> None:
-    """Install an extra into this environment. Raises MeshinferError if that fails."""
-    if extra == LLAMA:
-        from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
-
-        install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
-    elif extra == HEIC:
-        install_packages(HEIC_PACKAGE)
-    else:
-        # Without its own requirements, which are for video, audio, training and its server, and could replace libraries of a
-        # running agent. It comes last, because an agent announces the extra as soon as it is there.
-        install_packages(*VLM_REQUIREMENTS)
-        install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")
-
-
-def await_announcement(extra: str, home: Path, api_key: str) -> None:
-    """Wait until this home's agent, if one runs, has a newly installed extra on its card."""
-    importlib.invalidate_caches()
-    if api := api_of(home):
-        deadline = time.monotonic() + _AGENT_LOOKS_SECONDS
-        with suppress(MeshinferError):  # the agent has ended, or wants a key
-            own = get(api, api_key, "/node_id")
-            listed = "engines" if extra == LLAMA else "extras"  # an engine is announced once its devices are known
-            while (
-                extra not in get(api, api_key, "/topology")["nodes"][own].get(listed, ())
-                and time.monotonic() < deadline
-            ):
-                time.sleep(0.2)

@@ -13,8 +13,8 @@ import msgspec
 from meshinfer.base.errors import MeshinferError, MissingExtra
 from meshinfer.base.ids import NodeId
 from meshinfer.cli.agent_client import NoAgent, get, given, own_node_ids
-from meshinfer.cli.extras import offering_extra
-from meshinfer.cli.models import store_of
+from meshinfer.cli.agent_lookup import store_of
+from meshinfer.cli.engine.extras import offering_extra
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, printable

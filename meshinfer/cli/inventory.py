@@ -1,21 +1,19 @@
-"""Ollama's commands for local models: `meshinfer list`, `ps`, `show` and `rm`."""
+"""Ollama's commands for local models: `meshinfer list`, `ps` and `show`."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.text import Text
 
-from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, post
-from meshinfer.cli.agent_lookup import agent_url, meant_model, mesh_names, usable_context
-from meshinfer.cli.load import cache_tokens, is_answering, is_embedder
-from meshinfer.cli.models import model_to_delete, remove_model, store_of
+from meshinfer.cli.agent_client import NoAgent, get, post
+from meshinfer.cli.agent_lookup import agent_url, meant_model, mesh_names, store_of, usable_context
+from meshinfer.cli.instances import cache_tokens, is_answering, is_embedder
+from meshinfer.cli.mesh_texts import name_of, route
+from meshinfer.cli.model_facts import print_field, print_model
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -24,15 +22,9 @@ from meshinfer.cli.options import (
     ModelArgument,
     VerboseOption,
     home_or_default,
-    model_name,
 )
-from meshinfer.cli.plan import route
 from meshinfer.cli.progress import waiting_text
-from meshinfer.cli.shell_completion import mesh_models
-from meshinfer.cli.status import name_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
-from meshinfer.system.terminal import is_terminal
-from meshinfer.transport.home_lock import api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -183,94 +175,3 @@ def show(
         print_field(url, api_key, model, chosen[0])
     else:
         print_model(url, api_key, model)
-
-
-def print_field(url: str, api_key: str, model: str, field: str) -> None:
-    """Print one text of `/api/show`. A pipe gets it unchanged."""
-    text: str = post(url, api_key, "/api/show", {"model": model}).get(field, "")
-    if not text:
-        err.print(f"{model} has no {field}.")
-        return
-    out.file.write((printable(text) if out.is_terminal else text).removesuffix("\n") + "\n")
-
-
-def print_model(url: str, api_key: str, model: str) -> None:
-    """Print the facts about a model of the mesh."""
-    from meshinfer.models.formats.extras import extra_title
-
-    shown = post(url, api_key, "/api/show", {"model": model})
-    details, info = shown["details"], shown["model_info"]
-    family, engines, extra = details["family"], info.get("meshinfer.engines", "mlx"), info.get("meshinfer.extra")
-    if extra and extra != engines:
-        engines += f" (needs {extra_title(extra)})"
-    table = Table("", "")
-    for label, value in (
-        ("architecture", family),
-        ("parameters", details["parameter_size"]),
-        ("layers", info[f"{family}.block_count"]),
-        ("context length", info[f"{family}.context_length"]),
-        ("embedding length", info[f"{family}.embedding_length"]),
-        ("quantization", details["quantization_level"]),
-        ("format", details.get("format", "safetensors")),
-        ("engines", engines),
-        ("capabilities", ", ".join(shown["capabilities"])),
-    ):
-        table.add_row(f"  {label}", printable(str(value)))
-    if info.get("meshinfer.tool_call_format") == "unknown":
-        table.add_row("  tool calls", "unknown format; the model is prompted for the common one")
-    if parent := details.get("parent_model"):
-        table.add_row("  weights", printable(parent.removesuffix(":latest")))
-    for name, _, value in (line.partition(" ") for line in shown.get("parameters", "").splitlines()):
-        if name != "num_ctx":
-            table.add_row(f"  {printable(name)}", printable(value))
-    if system := " ".join(shown.get("system", "").split()):
-        table.add_row("  system", printable(system if len(system) <= 60 else f"{system[:59]}…"))
-    out.print(Text(model, style="bold"), table, sep="\n", crop=False)
-
-
-_Models = Annotated[
-    list[str],
-    typer.Argument(metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="Names from `meshinfer list`."),
-]
-_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name without asking.")]
-
-
-def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
-    """Delete models from this node, and their automatic copies from others. An idle model is unloaded first."""
-    url = api_of(home_or_default(home))
-    for model in _to_delete(models, home, api_key, yes=yes):
-        names, meant = model_to_delete(model, home, api_key)
-        if url and meant and names.after_removal(meant)[1]:
-            here, instances = own_node_ids(url, api_key), get(url, api_key, "/instance")["instances"]
-            for each in instances:
-                is_here = each["model_id"] == meant.model_id and any(seat["node_id"] in here for seat in each["seats"])
-                if is_here and not is_answering(each):
-                    delete(url, api_key, f"/instance/{each['instance_id']}")
-        remove_model(model, home, api_key)
-
-
-def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
-    """Delete models from this node, and their automatic copies from others. A model that is loaded here is refused."""
-    for model in _to_delete(models, home, api_key, yes=yes):
-        remove_model(model, home, api_key)
-
-
-def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) -> list[str]:
-    """The whole names of all these models, so that an ambiguous name deletes nothing."""
-    return list(dict.fromkeys(_confirmed(name, home, api_key, yes=yes) for name in names))
-
-
-def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
-    """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
-    from meshinfer.cli.model_choice import meant_among
-
-    names, whole = model_to_delete(name, home, api_key)
-    meant = whole or meant_among(name, names)
-    model = meant.pulled_as or meant.name
-    if yes or whole or meant.model_id not in names.held:
-        return model
-    if not is_terminal(sys.stdin):
-        raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")
-    if not typer.confirm(f"Delete {model}?", err=True):
-        raise Refused("nothing was deleted")
-    return model

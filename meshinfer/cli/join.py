@@ -12,11 +12,11 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.cli.invitations import own_addresses, print_invitation, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import err, out, print_json, with_home
-from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
-from meshinfer.transport.home_lock import agent_runs, api_of, last_port
+from meshinfer.cli.terminal import err, print_json, with_home
+from meshinfer.transport.home_lock import agent_runs, api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -147,28 +147,6 @@ def invite(
     warn_of_wsl_nat()
 
 
-def own_addresses(home: Path) -> tuple[str, ...]:
-    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
-    from meshinfer.cli.agent_client import get
-    from meshinfer.cli.background import api_key_of
-    from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
-    from meshinfer.transport.invitation import inviting_addresses
-
-    if url := api_of(home):
-        with suppress(MeshinferError):
-            api_key = api_key_of(home)
-            return inviting_addresses(
-                get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["addresses"]
-            )
-    with suppress(BadInput, ValueError):  # invalid settings must not hide the code
-        settings = settings_of(home)
-        if port := settings.listen_port or last_port(home):
-            ipv6 = ("::",) if settings.listen_host in WILDCARDS else ()
-            hosts = dialable_hosts((settings.listen_host, *ipv6), include_loopback=False)
-            return inviting_addresses(format_address(host, port) for host in hosts)
-    return ()
-
-
 def _with_port(text: str, port: int) -> str:
     from meshinfer.transport.addresses import format_address
     from meshinfer.transport.invitation import read_address
@@ -177,21 +155,3 @@ def _with_port(text: str, port: int) -> str:
         return address
     expected = "HOST or HOST:PORT" if port else "HOST:PORT, because no agent has run here yet"
     raise BadInput(f"--address {text[:120]!r} is not an address", expected=expected)
-
-
-def warn_of_wsl_nat() -> None:
-    """Explain why other laptops cannot reach this one, if WSL is the cause."""
-    if is_behind_wsl_nat():
-        err.print(Text(f"{WSL_NAT[0].upper()}{WSL_NAT[1:]}.", style="yellow"), soft_wrap=True)
-
-
-def print_invitation(code: str, addresses: Sequence[str] = ()) -> None:
-    """Print the code and the commands for other laptops. Lines are not wrapped, so that they can be copied."""
-    from meshinfer.transport.invitation import format_invitation
-
-    for label, text in (
-        ("Join code", code),
-        ("On every other laptop, once", f"meshinfer join {format_invitation(code, addresses)}"),
-        ("and then", "meshinfer up"),
-    ):
-        out.print(Text(f"{label:<30}", style="dim") + Text(text), soft_wrap=True)

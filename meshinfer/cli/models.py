@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
+import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,50 +11,50 @@ from urllib.parse import quote
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import FileInUse, MeshinferError, MissingExtra, NoRoom, Refused, UnknownModel
+from meshinfer.base.errors import BadInput, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
-from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names, model_capabilities, update_selected
-from meshinfer.cli.cache import clear_in_home
-from meshinfer.cli.extras import offer_for_images, offering_extra
+from meshinfer.cli.agent_client import NoAgent, delete, get, instances_here
+from meshinfer.cli.agent_lookup import (
+    agent_url,
+    home_names,
+    mesh_names,
+    model_capabilities,
+    store_of,
+    update_selected,
+)
+from meshinfer.cli.engine.extras import offer_for_images, offering_extra
+from meshinfer.cli.home_cache import clear_in_home
+from meshinfer.cli.instances import is_answering
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
     App,
     HomeOption,
     JsonOption,
-    ModelArgument,
     home_or_default,
+    model_name,
     reads,
 )
-from meshinfer.cli.progress import bars, transfer_text
-from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.shell_completion import known_models
+from meshinfer.cli.progress import transfer_text
+from meshinfer.cli.pulling import (
+    get_model,
+    mesh_offer,
+    pull_by_agent,
+)
+from meshinfer.cli.shell_completion import known_models, mesh_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.models.formats.extras import install_command, installed_extras
-from meshinfer.transport.home_lock import api_of, make_home, models_of
+from meshinfer.system.terminal import is_terminal
+from meshinfer.transport.home_lock import api_of
 
 if TYPE_CHECKING:
     from meshinfer.api.model_names import MeantModel, ModelNames
-    from meshinfer.models.progress import Progress
-    from meshinfer.models.store import ModelStore
-    from meshinfer.wire.messages import ModelInfo
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-AGENT_LOOKS_SECONDS = 10.0
-"""How long to wait until the agent has noticed a change of its store. It polls every 2 s; a busy machine takes longer."""
 
 app = App(help="List, search, pull and remove models.", no_args_is_help=True, rich_markup_mode="markdown")
-
-
-def store_of(home: Path | None) -> ModelStore:
-    """The model store of a home: that of its running agent, or else the one in its settings."""
-    from meshinfer.models.store import ModelStore
-
-    settings = settings_of(home)
-    return ModelStore(models_of(settings.home) or settings.models_path, settings.home)
 
 
 @app.command("list")
@@ -230,7 +229,7 @@ def pull_model(
         else:
             out.print(f"{card.model_id} is here: {card.layer_count} layers, {format_bytes(size)}.")
             _note_other_form(card.model_id, place, api_key)
-            if card.vision and card.vision.extra not in _mesh_offer(api_of(place), api_key)[0]:
+            if card.vision and card.vision.extra not in mesh_offer(api_of(place), api_key)[0]:
                 offer_for_images(card.model_id, card.vision.extra, place, api_key)
 
     alias = "" if (known := names.exact(what)) and known.own else open_alias(what, meant)
@@ -256,78 +255,6 @@ def _note_other_form(model_id: ModelId, home: Path, api_key: str) -> None:
             markup=False,
             soft_wrap=True,
         )
-
-
-def get_model(
-    what: str,
-    home: Path,
-    api_key: str,
-    *,
-    check_for_update: bool = True,
-    as_id: str | None = None,
-    wheel: Path | None = None,
-    trust_code: bool = False,
-    base: str = "",
-    must_fit: bool = False,
-) -> ModelInfo:
-    """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
-    from meshinfer.models.pull import pull
-
-    make_home(home)  # with private permissions; the store would create it readable by everyone
-    store, notes = store_of(home), list[str]()
-
-    def store_model() -> ModelInfo:
-        with bars() as show:
-            info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
-            if info is None:
-                options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}
-                extras, memory_bytes = _mesh_offer(api_of(home), api_key)
-                options |= {"mesh_extras": extras, "mesh_memory_bytes": memory_bytes if must_fit else 0}
-                info = pull(what, store, show, as_id=as_id, wheel=wheel, notify=notes.append, **options)
-            elif trust_code:
-                store.trust_code(info.card.model_id)
-            return info
-
-    try:
-        info = offering_extra(lambda: _unloading_if_in_use(store_model, home, api_key), home, api_key)
-    except KeyboardInterrupt:
-        err.print("Stopped. The same command continues it.", end="")
-        raise
-    for note in notes:
-        err.print(printable(note), markup=False, soft_wrap=True)
-    store.require_trusted(info.card.model_id)
-    _wait_for_agent(api_of(home), api_key, info.card.model_id, info.card.digest)
-    return info
-
-
-def _unloading_if_in_use(store_model: Callable[[], ModelInfo], home: Path, api_key: str) -> ModelInfo:
-    """Call `store_model` again if an idle runner has the old version open, which Windows does not let it replace."""
-    try:
-        return store_model()
-    except FileInUse as error:
-        api = api_of(home)
-        own = _instances_here(api, api_key, error.model_id) if api else []
-        is_busy = any(each["state"] != "ready" or any(seat.get("sessions") for seat in each["seats"]) for each in own)
-        if not api or not own or is_busy:
-            raise
-        for instance in own:
-            delete(api, api_key, f"/instance/{instance['instance_id']}")
-        err.print(f"Unloaded {error.model_id}, so that its files can be replaced.")
-    return store_model()
-
-
-def _mesh_offer(api: str | None, api_key: str) -> tuple[set[str], int]:
-    """The extras and the memory of all nodes in the mesh of this home's agent; nothing if it does not run."""
-    try:
-        nodes: list[dict[str, Any]] = list(get(api, api_key, "/topology")["nodes"].values()) if api else []
-    except MeshinferError:
-        nodes = []
-    memory_bytes = 0
-    for node in nodes:
-        devices = node.get("devices", ())
-        memory_bytes += max([node["memory_bytes"], *(each["memory_bytes"] for each in devices if each["shares_ram"])])
-        memory_bytes += sum(each["memory_bytes"] for each in devices if not each["shares_ram"])
-    return {extra for node in nodes for extra in node.get("extras", ())}, memory_bytes
 
 
 def _spread(
@@ -359,83 +286,47 @@ def _spread(
     return model_id
 
 
-def pull_by_agent(url: str, api_key: str, wish: dict[str, Any]) -> str:
-    """Let an agent pull a model, with a progress bar. Returns the model's id."""
-    from meshinfer.models.progress import Progress
+_Models = Annotated[
+    list[str],
+    typer.Argument(metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="Names from `meshinfer list`."),
+]
+_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name without asking.")]
 
-    model = wish["model"]
-    with bars() as show:
-        for line in stream_lines(url, api_key, "/models/pull", wish):
-            model = line.get("model_id", model)
-            if "step" in line:
-                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
+
+def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
+    """Delete models from this node, and their automatic copies from others. An idle model is unloaded first."""
+    for model in _to_delete(models, home, api_key, yes=yes):
+        remove_model(model, home, api_key, unloads=True)
+
+
+def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
+    """Delete models from this node, and their automatic copies from others. A model that is loaded here is refused."""
+    for model in _to_delete(models, home, api_key, yes=yes):
+        remove_model(model, home, api_key)
+
+
+def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) -> list[str]:
+    """The whole names of all these models, so that an ambiguous name deletes nothing."""
+    return list(dict.fromkeys(_confirmed(name, home, api_key, yes=yes) for name in names))
+
+
+def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
+    """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
+    from meshinfer.cli.model_choice import meant_among
+
+    names, whole = _model_to_delete(name, home, api_key)
+    meant = whole or meant_among(name, names)
+    model = meant.pulled_as or meant.name
+    if yes or whole or meant.model_id not in names.held:
+        return model
+    if not is_terminal(sys.stdin):
+        raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")
+    if not typer.confirm(f"Delete {model}?", err=True):
+        raise Refused("nothing was deleted")
     return model
 
 
-def _from_mesh(
-    what: str, store: ModelStore, api: str | None, api_key: str, show: Callable[[Progress], None]
-) -> ModelInfo | None:
-    """Let this home's agent copy the model from other nodes. None if it does not run, or if no other node has the model.
-
-    An earlier copy is replaced if the mesh has a newer version. If it has none, the result is None too.
-    """
-    from meshinfer.api.model_names import ModelNames
-    from meshinfer.cli.model_choice import whole_model
-    from meshinfer.models.progress import Progress
-    from meshinfer.models.pull import is_path
-
-    if api is None or is_path(what):
-        return None
-    try:
-        held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
-    except MeshinferError as error:
-        err.print(f"Not copied from the mesh: {error}", markup=False)
-        return None
-    if (meant := whole_model(what, ModelNames(held))) is None:
-        return None
-    stored = store.manifest(model_id := meant.model_id)
-    if model_id not in held or (stored and not stored.source.startswith("peer ")):
-        return None
-    try:
-        for line in stream_lines(api, api_key, "/models/pull" if stored else "/models/fetch", {"model": model_id}):
-            if "done_bytes" in line:
-                show(Progress(f"copying {model_id} from the mesh", line["done_bytes"], line["total_bytes"]))
-    except (NoRoom, MissingExtra, FileInUse):
-        raise  # the hub's files need the same
-    except MeshinferError as error:
-        err.print(f"Not copied from the mesh: {error}", markup=False)
-        return None
-    info = store.info(model_id)
-    if stored and info and info.files != stored.info.files:
-        err.print(f"A newer version of {model_id} replaces the stored one.", markup=False)
-        return info
-    return None if stored else info
-
-
-def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: str) -> None:
-    """Wait until this home's agent has noticed a new model with `digest` in its store.
-
-    The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
-    """
-    if api is None:
-        return
-    deadline = time.monotonic() + AGENT_LOOKS_SECONDS
-    try:
-        own = get(api, api_key, "/node_id")
-        while time.monotonic() < deadline:
-            offered = [
-                each.get("digest")
-                for each in get(api, api_key, "/models")["models"]
-                if each["model_id"] == model_id and own in each["node_ids"]
-            ]
-            if digest in offered:
-                return
-            time.sleep(0.1)
-    except MeshinferError:
-        return  # the agent has ended, or wants a key; the model is stored all the same
-
-
-def model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelNames, MeantModel | None]:
+def _model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelNames, MeantModel | None]:
     """The names that this home knows, and the model whose whole name `name` is. An alias prefers this node's form."""
     from meshinfer.api.model_names import ModelNames
     from meshinfer.cli.model_choice import whole_model
@@ -447,8 +338,11 @@ def model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelNa
     return names, here or whole_model(name, names)
 
 
-def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
-    """Delete a model from this node, including an incomplete download, and its automatic copies from other nodes."""
+def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unloads: bool = False) -> None:
+    """Delete a model from this node, including an incomplete download, and its automatic copies from other nodes.
+
+    With `unloads`, its idle instances on this machine are unloaded first.
+    """
     from meshinfer.api.model_names import MeantModel
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
     from meshinfer.models.catalogue import parse_model_name
@@ -456,13 +350,17 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
     from meshinfer.models.record_files import stamped, write_records
 
     place = home_or_default(home)
-    names, whole = model_to_delete(model, home, api_key)
+    names, whole = _model_to_delete(model, home, api_key)
     meant = whole or MeantModel(parse_model_name(model))
     model, (records, frees_weights) = meant.pulled_as or meant.name, names.after_removal(meant)
+    if unloads and whole and frees_weights and (api := api_of(place)):
+        for instance in instances_here(api, api_key, meant.model_id):
+            if not is_answering(instance):
+                delete(api, api_key, f"/instance/{instance['instance_id']}")
     update_selected(None, home)  # an agent of an earlier release would leave copies
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)
-    if api and frees_weights and _instances_here(api, api_key, meant.model_id):
+    if api and frees_weights and instances_here(api, api_key, meant.model_id):
         raise Refused(
             f"{model} is in use: this node has layers of it in memory",
             do=f"`meshinfer unload {model} --api {api}` first",
@@ -518,10 +416,3 @@ def _mesh_models(
     nodes = {model["model_id"]: model["node_ids"] for model in found["models"]}
     sizes = {model["model_id"]: model.get("file_bytes") for model in found["models"]}
     return nodes, sizes, found.get("transfers", [])
-
-
-def _instances_here(api: str, api_key: str, model: str) -> list[dict[str, Any]]:
-    """The model's instances of which the agent's machine has a seat."""
-    here = own_node_ids(api, api_key)
-    instances = (each for each in get(api, api_key, "/instance")["instances"] if each["model_id"] == model)
-    return [each for each in instances if any(seat["node_id"] in here for seat in each["seats"])]

@@ -14,9 +14,9 @@ from meshinfer.base.decoding import decode_text, is_misread
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.base.ids import digest_hex
 from meshinfer.cli.agent_client import delete, open_stream, post_and_wait
-from meshinfer.cli.agent_lookup import meant_model, mesh_names
-from meshinfer.cli.models import get_model, store_of
+from meshinfer.cli.agent_lookup import meant_model, mesh_names, store_of
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelArgument, home_or_default
+from meshinfer.cli.pulling import get_model
 from meshinfer.cli.terminal import err, printable, warn
 from meshinfer.system.file_names import typed_path
 

@@ -15,7 +15,8 @@ from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_names
-from meshinfer.cli.load import cache_tokens, engine_wishes, is_embedder
+from meshinfer.cli.instances import cache_tokens, engine_wishes, is_embedder
+from meshinfer.cli.mesh_texts import lost_with, name_of, remark_lines, route
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -34,7 +35,6 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.progress import waiting_text
-from meshinfer.cli.status import lost_with, name_of, remark_lines
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -287,14 +287,6 @@ def told_once(refusals: list[Any], nodes: dict[str, Any]) -> list[str]:
         name = names[0] if len(names) == 1 and refusal["error"].startswith(f"{names[0]} alone: ") else ""
         alike.setdefault(refusal["error"].removeprefix(name), []).append(name)
     return [f"{', '.join(names)}{rest}" for rest, names in alike.items()]
-
-
-def route(preview: Any, nodes: dict[str, Any]) -> str:
-    """The nodes and their layers, in pipeline order. Nodes that share the same layers are joined by `+`."""
-    stages: dict[tuple[int, int], list[str]] = {}
-    for seat in preview["seats"]:
-        stages.setdefault((seat["start"], seat["end"]), []).append(name_of(seat["node_id"], nodes))
-    return " → ".join(f"{' + '.join(names)} {start}–{end - 1}" for (start, end), names in stages.items())
 
 
 def reserved(preview: Any) -> str:

@@ -21,9 +21,9 @@ from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.cli.agent_client import given, post
 from meshinfer.cli.agent_lookup import embedders, mesh_names, own_parameters, usable_context
-from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import meant_among
+from meshinfer.cli.model_facts import print_field, print_model
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.prompt_images import readable_messages, user_message
 from meshinfer.cli.streaming import Dials, Message, reserve, show_answer, terminal_page

@@ -16,7 +16,7 @@ from pathlib import Path
 from packaging.utils import canonicalize_name
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.extras import install_extra
+from meshinfer.cli.engine.extras import install_extra
 from meshinfer.cli.share.wheels import pack
 from meshinfer.cli.terminal import err, printable
 from meshinfer.models.formats.extras import (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,19 +10,18 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
+from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.options import App, HomeOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.processes import module_command
-from meshinfer.system.services import ServiceManager, service_manager
-from meshinfer.transport.home_lock import agent_runs, api_of
+from meshinfer.system.services import service_manager
+from meshinfer.transport.home_lock import agent_runs
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 app = App(help="Run the agent in the background, from login on.", no_args_is_help=True, rich_markup_mode="markdown")
 
-_POLL_SECONDS = 0.5
 _CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
@@ -38,7 +36,7 @@ def install(
 
     Running it again changes the options. The settings of `meshinfer config` apply too. The service also gets the variables MESHINFER_… and HF_… of this terminal.
     """
-    from meshinfer.cli.background import api_key_of, lan_refusal, make_way
+    from meshinfer.cli.background import api_key_of, await_service, lan_refusal, make_way
 
     given = list(arguments or ())
     options = _check(given)
@@ -61,22 +59,6 @@ def install(
     out.print(url, soft_wrap=True)
     if manager.hint:
         err.print(manager.hint, soft_wrap=True)
-
-
-def await_service(manager: ServiceManager, home: Path) -> str:
-    """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
-    from meshinfer.cli.background import START_SECONDS
-
-    deadline = time.monotonic() + START_SECONDS
-    while (url := api_of(home)) is None:
-        time.sleep(_POLL_SECONDS)
-        if not manager.runs():
-            raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
-        if time.monotonic() > deadline:
-            raise DeadlineExceeded(
-                f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
-            )
-    return url
 
 
 def _check(arguments: list[str]) -> dict[str, Any]:

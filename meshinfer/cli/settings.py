@@ -9,17 +9,14 @@ import inspect
 import itertools
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import MIB, format_bytes, parse_bytes, parse_memory, parse_time_limit
-from meshinfer.cli.terminal import err, with_home
 from meshinfer.config import Settings
 from meshinfer.system.file_names import typed_path
 from meshinfer.topology.kv_format import parse_kv_choice
@@ -275,52 +272,3 @@ def _peer(text: str) -> str:
 def _wrong(field: str, text: str, expected: str) -> BadInput:
     value = "this value" if field in SECRETS else repr(text[:64])
     return BadInput(f"{shown_name(field)} cannot be {value}", expected=expected)
-
-
-def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
-    """The ids of these models. A partial name matches only this node's models, since the mesh is not known yet.
-
-    Prints a warning for each unknown name. It is kept, because another node may have that model.
-
-    Raises:
-        MeshinferError: a name is invalid or ambiguous.
-    """
-    if not names:
-        return []
-    from meshinfer.api.model_names import ModelNames
-    from meshinfer.cli.model_choice import meant_among
-    from meshinfer.cli.options import home_or_default
-    from meshinfer.models.catalogue import ALL_KNOWN
-    from meshinfer.models.record_files import read_records
-
-    held = _held(home)
-    here = ModelNames(held, read_records(home_or_default(home)))
-    models = list(dict.fromkeys(parse_model_id(meant_among(name, here).model_id) for name in names))
-    known = {*held, *(each.model_id for each in ALL_KNOWN)}
-    for model in models:
-        if model not in known:
-            warning = (
-                f"{model} matches no model of this node or the catalogue, so it pins only a model with exactly this "
-                "name. `meshinfer list` shows the names."
-            )
-            err.print(with_home(warning, home), style="yellow", soft_wrap=True)
-    return models
-
-
-def pins_at_hand(home: Path | None, model_ids: Sequence[ModelId]) -> tuple[ModelId, ...]:
-    """`model_ids` without repeats. A model that is stored under an alias of the catalogue replaces that alias's model."""
-    if not model_ids:
-        return ()
-    from meshinfer.cli.model_choice import id_or_name
-
-    held = _held(home)
-    meant = {id_or_name(own): own for own in held} | {own: own for own in held}
-    return tuple(dict.fromkeys(meant.get(model_id, model_id) for model_id in model_ids))
-
-
-def _held(home: Path | None) -> list[ModelId]:
-    from meshinfer.cli.models import store_of
-
-    with suppress(BadInput):  # `config set` also works while the settings file is invalid
-        return [each.model_id for each in store_of(home).held()]
-    return []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,10 +12,19 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import format_bytes, format_layers, format_seconds, format_wait
+from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
-from meshinfer.cli.load import cache_tokens, is_embedder
+from meshinfer.cli.instances import cache_tokens, is_embedder
+from meshinfer.cli.mesh_texts import (
+    lost_already,
+    lost_with,
+    name_of,
+    remark_lines,
+    round_trip,
+    short,
+    versions,
+)
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import transfer_text, waiting_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
@@ -25,7 +34,6 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 # Width of the bars. One cell per layer for models of up to 40 layers, and the row still fits into 80 columns.
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
-_MOST_REMARKS = 5
 _MANY_LINKS = 8
 """With more nodes than this, a table of all pairs does not fit a terminal."""
 
@@ -107,13 +115,6 @@ def _as_waiting(instance: Any) -> Any:
     return {**instance, "state": "waiting", "error": "", "seats": seats}
 
 
-def remark_lines(remarks: list[Any]) -> list[str]:
-    """Why nodes have no layers of an instance or compute them slowly. Slow nodes come first; a large mesh is cut short."""
-    ranked = sorted(remarks, key=lambda each: (not each["has_layers"], not each["is_slow"]))
-    rest = [f"… and {len(ranked) - _MOST_REMARKS} more nodes; see --json"] if ranked[_MOST_REMARKS:] else []
-    return [*(each["explanation"] for each in ranked[:_MOST_REMARKS]), *rest]
-
-
 def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, verbose: bool = False) -> Table:
     from meshinfer.topology.devices import CPU_DEVICE
 
@@ -152,17 +153,6 @@ def system_of(node: Any) -> str:
     return printable(node.get("platform", "").partition(" ")[0].replace("Darwin", "macOS"))
 
 
-def versions(nodes: dict[str, Any]) -> Text:
-    """Which build the nodes run. An agent of the first release does not report it."""
-    running: dict[str, list[str]] = {}
-    for node_id, node in nodes.items():
-        running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
-    if len(running) == 1:
-        return Text(f"meshinfer {next(iter(running))}", style="dim")
-    each = "; ".join(f"{version} on {', '.join(names)}" for version, names in running.items())
-    return Text(f"different versions of meshinfer: {each}. Update all nodes to the same one", style="yellow")
-
-
 def transfers_of(nodes: dict[str, Any]) -> Iterator[str]:
     """A line for each model that a node is getting."""
     for node_id, node in nodes.items():
@@ -188,28 +178,6 @@ def links_table(nodes: dict[str, Any]) -> Table:
             *("·" if source == target else round_trip(node["links"].get(target), nodes) for target in nodes),
         )
     return table
-
-
-def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
-    """A link in a few characters: `~0.8 ms, 2.4 Gbit/s, 5% lost`. `~` marks estimates.
-
-    This is the round trip of activations if it was measured, else that between the agents: twice `latency_us`.
-    """
-    if link is None:
-        return "?"
-    seconds = (link.get("channel_rtt_us") or link["latency_us"] * 2) * 1e-6
-    parts = [("~" if link.get("estimated") else "") + format_seconds(seconds)]
-    if link.get("bandwidth_gbps"):
-        parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
-    if link.get("loss"):
-        parts.append(f"{link['loss']:.0%} lost")
-    if link.get("relay"):
-        parts.append(f"via {name_of(link['relay'], dict(nodes or {}))}")
-    if link.get("degraded"):
-        parts.append("degraded")
-    if link.get("blocked"):
-        parts.append("blocked")
-    return ", ".join(parts)
 
 
 def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) -> RenderableType:
@@ -298,40 +266,3 @@ def _backup_text(seat: Any, nodes: dict[str, Any]) -> str:
     behind = f", {seat['behind_tokens']:,} tokens behind" if seat["behind_tokens"] else ""
     replica = f"has a replica of its cache{behind}" if seat["has_replica"] else "has no replica of its cache"
     return f"{name_of(seat['backup_node_id'], nodes)} {'is on standby and ' * (seat['standby'] == 'ready')}{replica}"
-
-
-def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
-    """What the mesh would lose with each node that cannot be spared."""
-    lines: list[str] = []
-    for node_id, loss in losses.items():
-        name = name_of(node_id, nodes)
-        lines += [
-            f"{name} has the only copy of {format_layers(ranges)} of {model_id}"
-            for model_id, ranges in loss.get("layers", {}).items()
-        ]
-        lines += [
-            f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
-            for lost in loss["instances"]
-            if lost["model_id"] not in loss["models"]
-        ]
-    return lines
-
-
-def lost_already(lost_layers: dict[str, Any]) -> list[str]:
-    """For each model of which layers are lost: which ones, and what to do."""
-    from meshinfer.planning.preview_texts import layers_lost
-
-    return [
-        printable(f"{layers_lost(model_id, ranges)} `meshinfer models rm {model_id}` on each node deletes the rest.")
-        for model_id, ranges in lost_layers.items()
-    ]
-
-
-def short(node_id: str) -> str:
-    """The end of a node id, because all ids have the same beginning."""
-    return f"…{node_id[-8:]}"
-
-
-def name_of(node_id: str, nodes: dict[str, Any]) -> str:
-    node = nodes.get(node_id)
-    return printable(node["name"]) if node else short(node_id)

@@ -20,7 +20,7 @@ from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
 from meshinfer.cli.agent_lookup import own_parameters, weights_of
-from meshinfer.cli.load import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
+from meshinfer.cli.instances import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.progress import loading_text, waiting_text
 from meshinfer.cli.terminal import Steps, err, out, printable
 

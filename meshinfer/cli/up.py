@@ -30,7 +30,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, only_error_in
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import given
-from meshinfer.cli.join import print_invitation, warn_of_wsl_nat
+from meshinfer.cli.invitations import print_invitation, warn_of_wsl_nat
 from meshinfer.cli.options import (
     HomeOption,
     host_name,
@@ -40,7 +40,8 @@ from meshinfer.cli.options import (
     time_setting,
     web_origin,
 )
-from meshinfer.cli.settings import memory_shortage, models_to_pin, pins_at_hand, with_values
+from meshinfer.cli.pins import models_to_pin, pins_at_hand
+from meshinfer.cli.settings import memory_shortage, with_values
 from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, home_option, out, with_home, without_details
 from meshinfer.config import Settings

@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.leave import end_agent
+from meshinfer.cli.background import end_agent
 from meshinfer.cli.stale_agent import update_agent
 from meshinfer.cli.terminal import err, out, use_any_encoding
 from meshinfer.config import default_home

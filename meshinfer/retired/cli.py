@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from meshinfer.cli.chat import read_question
+from meshinfer.cli.load import saved_placement
 
 
 def whole_question(words: Sequence[str]) -> str | None:
     """The text of `read_question`."""
     question = read_question(words)
     return None if question is None else question.text
+
+
+def loader_placement(self: Any, named: str) -> Any:
+    """`Loader.placement`."""
+    url, api_key = self._agent
+    return saved_placement(url, api_key, self._model, named)

@@ -46,7 +46,7 @@ def test_every_command_has_help(command: str):
 
 
 def test_help_imports_no_slow_package():
-    look = f"import sys, meshinfer.cli; print([name for name in {HEAVY} if name in sys.modules])"
+    look = f"import sys, meshinfer.cli.app; print([name for name in {HEAVY} if name in sys.modules])"
 
     loaded = subprocess.run([sys.executable, "-c", look], capture_output=True, text=True, check=True, timeout=60)
 

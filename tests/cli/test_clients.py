@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from meshinfer.api.clients import CLIENTS
 from meshinfer.cli.app import app
-from meshinfer.cli.launch import CODING_AGENTS, Served
+from meshinfer.cli.coding_agents import CODING_AGENTS, Served
 from tests.cli.powershell import needs_powershell, run_powershell
 from tests.cli.scripted_agent import ScriptedAgent
 

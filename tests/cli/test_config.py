@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli import up as cli_up
+from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.app import app
-from meshinfer.cli.models import store_of
 from meshinfer.cli.settings import descriptions, format_value, kinds, parse_value
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings

@@ -21,8 +21,8 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import MissingExtra
-from meshinfer.cli import extras as offer
 from meshinfer.cli.app import app
+from meshinfer.cli.engine import extras as offer
 from meshinfer.cli.engine import install, wheels
 from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err

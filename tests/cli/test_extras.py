@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import extras as command
 from meshinfer.cli.app import app
+from meshinfer.cli.engine import extras as installing
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats import extras
 from meshinfer.system import installer
@@ -40,7 +40,7 @@ def installs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
         return "0.8.6" if ("--no-deps", "mlx-vlm==0.8.6") in calls else "0.8.5"
 
     monkeypatch.setattr(extras, "metadata", SimpleNamespace(version=version, PackageNotFoundError=LookupError))
-    monkeypatch.setattr(command, "install_packages", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(installing, "install_packages", lambda *arguments: calls.append(arguments))
     return calls
 
 
@@ -54,8 +54,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
 
 
 def in_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
-    monkeypatch.setattr(command, "err", SimpleNamespace(is_terminal=True, print=err.print))
+    monkeypatch.setattr(installing, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    monkeypatch.setattr(installing, "err", SimpleNamespace(is_terminal=True, print=err.print))
 
 
 @pytest.mark.parametrize("reply", [None, "n\n"], ids=["script", "declined"])
@@ -137,5 +137,5 @@ def test_an_environment_without_pip_and_uv_gets_pip(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(installer, "find_spec", lambda _: None)
     monkeypatch.setattr(installer, "run_tool", run_tool)
-    command.install_extra("heic")
+    installing.install_extra("heic")
     assert modules == ["ensurepip", "pip"]

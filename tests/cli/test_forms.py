@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import extras, forms
+from meshinfer.cli import forms
+from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.app import app
-from meshinfer.cli.models import store_of
+from meshinfer.cli.engine import extras
 from meshinfer.models import engine_jobs
 from meshinfer.models import pull as pulling
 from meshinfer.models.catalogue import FORMS, KNOWN, name_for_mlx, parse_model_name
@@ -164,7 +165,7 @@ def installed(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr(extras, "is_terminal", lambda _: True)
     monkeypatch.setattr(extras, "err", SimpleNamespace(is_terminal=True, print=lambda *_, **__: None))
     monkeypatch.setattr(extras.typer, "confirm", lambda *_, **__: True)
-    monkeypatch.setattr(extras, "_install", install)
+    monkeypatch.setattr(extras, "add_extra", install)
     return done
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import load as cli_load
+from meshinfer.cli import instances
 from meshinfer.cli.app import app
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -70,12 +70,12 @@ def test_placement_of_the_first_release_is_exact(agent: ScriptedAgent, tmp_path:
 def test_load_waits_for_the_news_that_an_answer_has_ended(agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
     busy = {"instance_id": "7f", "model_id": "tiny", "state": "ready", "placement": {**SAVED, "strategy": "tensor"}}
     agent.says("/instance", {"instances": [{**busy, "seats": [{**SEATS[0], "sessions": 1}]}]})
-    monkeypatch.setattr(cli_load, "_GOSSIP_SECONDS", 0.0)
+    monkeypatch.setattr(instances, "_GOSSIP_SECONDS", 0.0)
     result = CliRunner().invoke(app, ["load", "tiny", "--strategy", "pipeline", "--api", agent.url])
     assert result.exit_code == 1
     assert "is serving requests" in result.output
-    monkeypatch.setattr(cli_load, "_GOSSIP_SECONDS", 60.0)
-    monkeypatch.setattr(cli_load.time, "sleep", lambda _: says_instance(agent, {**busy, "seats": SEATS}))
+    monkeypatch.setattr(instances, "_GOSSIP_SECONDS", 60.0)
+    monkeypatch.setattr(instances.time, "sleep", lambda _: says_instance(agent, {**busy, "seats": SEATS}))
     result = CliRunner().invoke(app, ["load", "tiny", "--strategy", "pipeline", "--api", agent.url])
     assert result.exit_code == 0, result.output
 

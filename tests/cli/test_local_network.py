@@ -63,7 +63,7 @@ def test_service_install_reports_a_refusal(
 ) -> None:
     warns(agent, warning)
     monkeypatch.setattr(service, "service_manager", Mock(return_value=Mock(hint="", agent_options=())))
-    monkeypatch.setattr(service, "api_of", lambda _: agent.url)
+    monkeypatch.setattr(background, "api_of", lambda _: agent.url)
 
     done = CliRunner().invoke(app, ["service", "install", "--home", str(tmp_path), "--api-key", "k"])
 

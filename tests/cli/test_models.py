@@ -268,8 +268,8 @@ def test_model_of_another_node_needs_no_internet(tmp_path: Path, agent: Scripted
         agent.says("/models", {"models": [{"model_id": "their/model", "node_ids": ["a"], "digest": ""}]})
         yield {"done_bytes": 1, "total_bytes": 1}
 
-    monkeypatch.setattr(models, "stream_lines", copy)
-    monkeypatch.setattr(models, "AGENT_LOOKS_SECONDS", 0.0)
+    monkeypatch.setattr("meshinfer.cli.pulling.stream_lines", copy)
+    monkeypatch.setattr("meshinfer.cli.pulling.AGENT_LOOKS_SECONDS", 0.0)
     agent.says("/models", HELD)
     agent.says("/node_id", "a")
     with one_agent(tmp_path):

@@ -9,10 +9,11 @@ from typer.testing import CliRunner
 
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import parse_model_id
+from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.app import app
 from meshinfer.cli.model_choice import model_among, model_to_get
-from meshinfer.cli.models import store_of
-from meshinfer.cli.settings import parse_item, pins_at_hand
+from meshinfer.cli.pins import pins_at_hand
+from meshinfer.cli.settings import parse_item
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.choice import locate
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model

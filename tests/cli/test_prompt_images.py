@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.cli.launch import models_to_use
+from meshinfer.cli.coding_agents import models_to_use
 from meshinfer.cli.prompt_images import image_format, split_paths
 from meshinfer.cli.repl import Conversation
 from meshinfer.cli.streaming import Dials

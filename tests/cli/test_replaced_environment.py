@@ -40,7 +40,7 @@ def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return next((metadata.Distribution.at(about).version for about in found), "")
 
     monkeypatch.setattr(replaced_environment, "install_packages", install)
-    monkeypatch.setattr("meshinfer.cli.extras.install_packages", install)
+    monkeypatch.setattr("meshinfer.cli.engine.extras.install_packages", install)
     monkeypatch.setattr(extras, "metadata", SimpleNamespace(version=version))
     return place
 

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 
-from meshinfer.cli.status import bar, lost_with, mesh, nodes_table, round_trip
+from meshinfer.cli.mesh_texts import lost_with, round_trip
+from meshinfer.cli.status import bar, mesh, nodes_table
 from meshinfer.topology.graph import card_to_json
 from meshinfer_testing.machine_cards import gaming_pc, macbook
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.api.clients import output_limit
-from meshinfer.cli.launch import CODING_AGENTS
+from meshinfer.cli.coding_agents import CODING_AGENTS
 from meshinfer_testing.real_agents.machines import needs_root
 from meshinfer_testing.scripted_model import Call, ScriptedModel
 from tests.e2e.coding_agents import launch

@@ -17,7 +17,7 @@ import pytest
 from meshinfer.base.errors import BadInput, FileInUse, NoRoom, ProtocolError, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.cli.models import get_model
+from meshinfer.cli.pulling import get_model
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.models import disk, engine_jobs, parts
 from meshinfer.models.disk import disk_errors

@@ -13,6 +13,7 @@ import typer
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import mesh_model, update_selected
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
+from meshinfer.cli.instances import engine_wishes
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -105,7 +106,6 @@ def bench(
 
     from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
-    from meshinfer.cli.load import engine_wishes
     from meshinfer.cli.model_choice import model_among
 
     if (engines := engine_wishes(engine, experts_on_disk)) and (compare or placement):

@@ -19,7 +19,7 @@ from meshinfer.cli.agent_client import delete, get, instances_of, post
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
-from meshinfer.cli.load import has_engine, is_same_placement, wait_ready
+from meshinfer.cli.instances import has_engine, is_same_placement, wait_ready
 from meshinfer.cli.terminal import err
 
 LOAD_SECONDS = 1800.0

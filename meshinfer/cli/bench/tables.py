@@ -12,7 +12,7 @@ from rich.text import Text
 from meshinfer.base.units import format_bytes, format_seconds
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Compared, Measured, Report
-from meshinfer.cli.plan import route
+from meshinfer.cli.mesh_texts import route
 from meshinfer.cli.terminal import printable, with_home
 
 BAR_CELLS = 36

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.status import lost_already, name_of, round_trip, versions
+from meshinfer.cli.mesh_texts import lost_already, name_of, round_trip, versions
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
 from meshinfer.system.local_network import BLOCKED, NO_PATH, REFUSED
 

@@ -1,1 +1,1 @@
-"""`meshinfer engine`: installs llama.cpp in the build that suits this machine."""
+"""Installs llama.cpp in the build that suits this machine, and the other extras. `command` is `meshinfer engine`."""

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.cli.extras import INDEX_VARIABLE, await_announcement
+from meshinfer.cli.engine.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, out, print_json, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.join import own_addresses, warn_of_wsl_nat
+from meshinfer.cli.invitations import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.programs import user_shell

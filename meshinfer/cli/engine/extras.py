@@ -1,0 +1,105 @@
+"""Installs llama.cpp and the other extras, and offers that when a model needs one."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import typer
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.terminal import err, printable
+from meshinfer.models.formats.extras import (
+    HEIC,
+    HEIC_PACKAGE,
+    LLAMA,
+    VLM,
+    VLM_PACKAGE,
+    VLM_REQUIREMENTS,
+    VLM_VERSION,
+    install_command,
+    installed_extras,
+)
+from meshinfer.system.installer import install_packages
+from meshinfer.system.terminal import is_terminal
+from meshinfer.transport.home_lock import api_of
+
+INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
+EXTRA_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp", HEIC: f"{HEIC_PACKAGE} (GPL)"}
+
+_Result = TypeVar("_Result")
+_AGENT_LOOKS_SECONDS = 20.0
+"""How long to wait until the agent announces a new extra. It polls every 2 s, and first lists the devices of an engine."""
+
+
+def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _Result:
+    """Run `action`. If it needs an extra, offer to install that in a terminal, and run it again."""
+    try:
+        return action()
+    except MeshinferError as error:
+        # By its text, because the error may have come from another process, or be a planner's refusal.
+        needed = (name for name in EXTRA_NAMES if f"`{install_command(name)}" in str(error))
+        extra = next((name for name in needed if name not in installed_extras()), None)
+        if extra is None or not _can_ask():
+            raise
+        err.print(printable(error.what.partition(". Run `")[0]) + ".", soft_wrap=True)
+        if not typer.confirm(f"Install {EXTRA_NAMES[extra]} now?", default=True, err=True):
+            raise
+    add_extra(extra, home, api_key)
+    return action()
+
+
+def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:
+    """Say that a model needs `extra` for images, and offer to install that in a terminal. Text works without it."""
+    if extra not in EXTRA_NAMES or extra in installed_extras():
+        return
+    err.print(printable(f"{model} takes images after `{install_command(extra)}`."), markup=False, soft_wrap=True)
+    if _can_ask() and typer.confirm(f"Install {EXTRA_NAMES[extra]} now?", default=True, err=True):
+        add_extra(extra, home, api_key)
+
+
+def _can_ask() -> bool:
+    return is_terminal(sys.stdin) and err.is_terminal
+
+
+def add_extra(extra: str, home: Path, api_key: str) -> None:
+    """Install an extra, and wait until the agent of `home` uses it."""
+    install_extra(extra)
+    await_announcement(extra, home, api_key)
+
+
+def install_extra(extra: str) -> None:
+    """Install an extra into this environment. Raises MeshinferError if that fails."""
+    if extra == LLAMA:
+        from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
+
+        install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
+    elif extra == HEIC:
+        install_packages(HEIC_PACKAGE)
+    else:
+        # Without its own requirements, which are for video, audio, training and its server, and could replace libraries of a
+        # running agent. It comes last, because an agent announces the extra as soon as it is there.
+        install_packages(*VLM_REQUIREMENTS)
+        install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")
+
+
+def await_announcement(extra: str, home: Path, api_key: str) -> None:
+    """Wait until this home's agent, if one runs, has a newly installed extra on its card."""
+    importlib.invalidate_caches()
+    if api := api_of(home):
+        deadline = time.monotonic() + _AGENT_LOOKS_SECONDS
+        with suppress(MeshinferError):  # the agent has ended, or wants a key
+            own = get(api, api_key, "/node_id")
+            listed = "engines" if extra == LLAMA else "extras"  # an engine is announced once its devices are known
+            while (
+                extra not in get(api, api_key, "/topology")["nodes"][own].get(listed, ())
+                and time.monotonic() < deadline
+            ):
+                time.sleep(0.2)

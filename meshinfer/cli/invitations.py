@@ -1,0 +1,57 @@
+"""Shows how other laptops reach this one, for `up`, `invite` and `share`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from rich.text import Text
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.terminal import err, out
+from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
+from meshinfer.transport.home_lock import api_of, last_port
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+
+def own_addresses(home: Path) -> tuple[str, ...]:
+    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
+    from meshinfer.cli.background import api_key_of
+    from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
+    from meshinfer.transport.invitation import inviting_addresses
+
+    if url := api_of(home):
+        with suppress(MeshinferError):
+            api_key = api_key_of(home)
+            return inviting_addresses(
+                get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["addresses"]
+            )
+    with suppress(BadInput, ValueError):  # invalid settings must not hide the code
+        settings = settings_of(home)
+        if port := settings.listen_port or last_port(home):
+            ipv6 = ("::",) if settings.listen_host in WILDCARDS else ()
+            hosts = dialable_hosts((settings.listen_host, *ipv6), include_loopback=False)
+            return inviting_addresses(format_address(host, port) for host in hosts)
+    return ()
+
+
+def warn_of_wsl_nat() -> None:
+    """Explain why other laptops cannot reach this one, if WSL is the cause."""
+    if is_behind_wsl_nat():
+        err.print(Text(f"{WSL_NAT[0].upper()}{WSL_NAT[1:]}.", style="yellow"), soft_wrap=True)
+
+
+def print_invitation(code: str, addresses: Sequence[str] = ()) -> None:
+    """Print the code and the commands for other laptops. Lines are not wrapped, so that they can be copied."""
+    from meshinfer.transport.invitation import format_invitation
+
+    for label, text in (
+        ("Join code", code),
+        ("On every other laptop, once", f"meshinfer join {format_invitation(code, addresses)}"),
+        ("and then", "meshinfer up"),
+    ):
+        out.print(Text(f"{label:<30}", style="dim") + Text(text), soft_wrap=True)

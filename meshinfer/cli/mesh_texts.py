@@ -1,0 +1,100 @@
+"""Texts about nodes, links and placements that several commands print, from the JSON of an agent."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rich.text import Text
+
+from meshinfer.base.units import format_layers, format_seconds
+from meshinfer.cli.terminal import printable
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+_MOST_REMARKS = 5
+
+
+def remark_lines(remarks: list[Any]) -> list[str]:
+    """Why nodes have no layers of an instance or compute them slowly. Slow nodes come first; a large mesh is cut short."""
+    ranked = sorted(remarks, key=lambda each: (not each["has_layers"], not each["is_slow"]))
+    rest = [f"… and {len(ranked) - _MOST_REMARKS} more nodes; see --json"] if ranked[_MOST_REMARKS:] else []
+    return [*(each["explanation"] for each in ranked[:_MOST_REMARKS]), *rest]
+
+
+def versions(nodes: dict[str, Any]) -> Text:
+    """Which build the nodes run. An agent of the first release does not report it."""
+    running: dict[str, list[str]] = {}
+    for node_id, node in nodes.items():
+        running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
+    if len(running) == 1:
+        return Text(f"meshinfer {next(iter(running))}", style="dim")
+    each = "; ".join(f"{version} on {', '.join(names)}" for version, names in running.items())
+    return Text(f"different versions of meshinfer: {each}. Update all nodes to the same one", style="yellow")
+
+
+def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
+    """A link in a few characters: `~0.8 ms, 2.4 Gbit/s, 5% lost`. `~` marks estimates.
+
+    This is the round trip of activations if it was measured, else that between the agents: twice `latency_us`.
+    """
+    if link is None:
+        return "?"
+    seconds = (link.get("channel_rtt_us") or link["latency_us"] * 2) * 1e-6
+    parts = [("~" if link.get("estimated") else "") + format_seconds(seconds)]
+    if link.get("bandwidth_gbps"):
+        parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
+    if link.get("loss"):
+        parts.append(f"{link['loss']:.0%} lost")
+    if link.get("relay"):
+        parts.append(f"via {name_of(link['relay'], dict(nodes or {}))}")
+    if link.get("degraded"):
+        parts.append("degraded")
+    if link.get("blocked"):
+        parts.append("blocked")
+    return ", ".join(parts)
+
+
+def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
+    """What the mesh would lose with each node that cannot be spared."""
+    lines: list[str] = []
+    for node_id, loss in losses.items():
+        name = name_of(node_id, nodes)
+        lines += [
+            f"{name} has the only copy of {format_layers(ranges)} of {model_id}"
+            for model_id, ranges in loss.get("layers", {}).items()
+        ]
+        lines += [
+            f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
+            for lost in loss["instances"]
+            if lost["model_id"] not in loss["models"]
+        ]
+    return lines
+
+
+def lost_already(lost_layers: dict[str, Any]) -> list[str]:
+    """For each model of which layers are lost: which ones, and what to do."""
+    from meshinfer.planning.preview_texts import layers_lost
+
+    return [
+        printable(f"{layers_lost(model_id, ranges)} `meshinfer models rm {model_id}` on each node deletes the rest.")
+        for model_id, ranges in lost_layers.items()
+    ]
+
+
+def short(node_id: str) -> str:
+    """The end of a node id, because all ids have the same beginning."""
+    return f"…{node_id[-8:]}"
+
+
+def name_of(node_id: str, nodes: dict[str, Any]) -> str:
+    node = nodes.get(node_id)
+    return printable(node["name"]) if node else short(node_id)
+
+
+def route(preview: Any, nodes: dict[str, Any]) -> str:
+    """The nodes and their layers, in pipeline order. Nodes that share the same layers are joined by `+`."""
+    stages: dict[tuple[int, int], list[str]] = {}
+    for seat in preview["seats"]:
+        stages.setdefault((seat["start"], seat["end"]), []).append(name_of(seat["node_id"], nodes))
+    return " → ".join(f"{' + '.join(names)} {start}–{end - 1}" for (start, end), names in stages.items())
