@@ -1,12 +1,17 @@
-"""The settings of an agent, each with its unit, its default and the effect of changing it."""
+"""The settings of an agent, each with its unit, its default and the effect of changing it.
+
+A field of `Settings` is the only declaration of a setting. Its key in the settings file, its variable, its flag of
+`meshinfer up` and its row in the manual follow from it. A name with `_bytes`, `_seconds` or `_tokens` accepts units.
+"""
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal, NamedTuple
 
 import platformdirs
 
@@ -14,6 +19,8 @@ from meshinfer.base.ids import ModelId
 from meshinfer.caches.limits import MAX_AGE_SECONDS, CacheLimits
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.host import runner_overhead_bytes
+
+# ruff: noqa: RUF009 - `_setting` returns a field, not a shared default
 
 PROBE_BYTES_PER_HOUR = 512 * 1024**2
 
@@ -28,6 +35,43 @@ def default_home() -> Path:
     return Path(named) if named else platformdirs.user_data_path("meshinfer", appauthor=False)
 
 
+class SettingFlag(NamedTuple):
+    """The option of `meshinfer up` for a setting."""
+
+    panel: str
+    help: str
+    """`{variable}` stands for the setting's environment variable."""
+    metavar: str = ""
+    """By default, the choices of a `Literal`."""
+    names: tuple[str, ...] = ()
+    """By default `--name`, or `--name/--no-name` for a switch. A switch with `names` can only be turned from its default."""
+    default: str = ""
+    """Words for the default, if its value says too little."""
+    repeats: bool = False
+
+
+class SettingSpec(NamedTuple):
+    """How users name and set a field of `Settings`."""
+
+    name: str = ""
+    """The name that users see. Those of the field and of the flag are accepted too."""
+    aliases: tuple[str, ...] = ()
+    variable: str = ""
+    flag: SettingFlag | None = None
+    minimum: float = 0
+    maximum: float = math.inf
+    zero_means: str = ""
+    is_secret: bool = False
+
+
+def _setting(default: Any, *, kw_only: bool = False, **spec: Any) -> Any:
+    """A field with these values of `SettingSpec`."""
+    return field(default=default, kw_only=kw_only, metadata={"spec": SettingSpec(**spec)})
+
+
+_IDENTITY, _NETWORK, _API, _MACHINE = "Identity and access", "Network", "HTTP API", "This machine"
+
+
 @dataclass(frozen=True)
 class Settings:
     """The settings of one agent."""
@@ -35,37 +79,108 @@ class Settings:
     home: Path = field(default_factory=default_home)
     """Only one agent can use a home; a second one is refused."""
 
-    models_dir: Path | None = field(default=None, kw_only=True)
+    models_dir: Path | None = _setting(
+        None,
+        kw_only=True,
+        aliases=("models",),
+        variable="MESHINFER_MODELS",
+        flag=SettingFlag(
+            _MACHINE,
+            "Where models are stored, for example on an external disk (also: {variable}).",
+            metavar="DIRECTORY",
+            default="models in the home",
+        ),
+    )
     """Where models are stored, for example on an external disk. Without it: `models` in the home."""
 
-    name: str = ""
+    name: str = _setting(
+        "", flag=SettingFlag(_IDENTITY, "This node's name for display.", metavar="NAME", default="the host name")
+    )
     """The node's name for display; the host name if empty."""
 
     # --- membership ---
-    open_mesh: bool = False
+    open_mesh: bool = _setting(
+        False,
+        flag=SettingFlag(_IDENTITY, "Anyone in the network may join. For isolated networks only.", names=("--open",)),
+    )
     """Anyone on the network may join. For isolated networks only."""
-    mesh_key_file: Path | None = None
+    mesh_key_file: Path | None = _setting(
+        None,
+        flag=SettingFlag(
+            _IDENTITY,
+            "A file with a join code or an invitation, for automated deployments (also: MESHINFER_JOIN_CODE).",
+            metavar="FILE",
+        ),
+    )
     """A file with a join code, for automated deployments. Without it, the code comes from MESHINFER_JOIN_CODE or from
     `meshinfer join`."""
 
     # --- network ---
     listen_host: str = "0.0.0.0"  # noqa: S104 - every interface; non-members get nothing but the mesh handshake
     """The address at which other agents connect. 0.0.0.0: every interface."""
-    listen_port: int = 0
+    listen_port: int = _setting(
+        0,
+        name="port",
+        maximum=65535,
+        zero_means="any free port",
+        flag=SettingFlag(_NETWORK, "Port for other agents. 0: any free port.", metavar="PORT"),
+    )
     """Port for other agents. 0: any free port, which discovery announces."""
-    api_host: str = "127.0.0.1"
+    api_host: str = _setting(
+        "127.0.0.1",
+        flag=SettingFlag(_API, "Address of the API. Any address except loopback requires an API key.", metavar="HOST"),
+    )
     """The API's address. Any address except loopback requires an API key."""
-    api_port: int = 52415
+    api_port: int = _setting(
+        52415,
+        maximum=65535,
+        zero_means="any free port",
+        flag=SettingFlag(_API, "Port of the API. 0: any free port.", metavar="PORT"),
+    )
     """Port of the API. 0: any free port."""
-    api_key: str = ""
+    api_key: str = _setting(
+        "",
+        variable="MESHINFER_API_KEY",
+        is_secret=True,
+        flag=SettingFlag(_API, "API key that clients must send.", metavar="KEY"),
+    )
     """The key that clients of the API must send."""
-    api_without_key: bool = False
+    api_without_key: bool = _setting(
+        False,
+        flag=SettingFlag(
+            _API, "Allow --api-host without a key. For trusted networks only.", names=("--api-without-key",)
+        ),
+    )
     """Allow an address other than loopback without a key. For trusted networks only."""
-    allow_origins: tuple[str, ...] = ()
+    allow_origins: tuple[str, ...] = _setting(
+        (),
+        flag=SettingFlag(
+            _API,
+            "Let a desktop app or website use the API, such as app://obsidian.md or http://localhost:3000.",
+            metavar="ORIGIN",
+            names=("--allow-origin",),
+            repeats=True,
+        ),
+    )
     """Origins of apps and websites that may use the API besides its own page, such as `app://obsidian.md`."""
-    allow_hosts: tuple[str, ...] = ()
+    allow_hosts: tuple[str, ...] = _setting(
+        (),
+        flag=SettingFlag(
+            _API,
+            "Another name under which clients on this machine reach the API, such as host.docker.internal from a "
+            "container.",
+            metavar="NAME",
+            names=("--allow-host",),
+            repeats=True,
+        ),
+    )
     """Names besides localhost under which clients may reach an API on loopback, such as `host.docker.internal`."""
-    fetch_image_urls: bool = field(default=False, kw_only=True)
+    fetch_image_urls: bool = _setting(
+        False,
+        kw_only=True,
+        variable="MESHINFER_FETCH_IMAGE_URLS",
+        flag=SettingFlag(_API, "Fetch images that requests name by URL, also from local networks; also {variable}."),
+    )
     """Fetch the images that requests name by an http or https URL. Clients can then reach this node's networks through it."""
     truncate_chats: bool = field(default=False, kw_only=True)
     """Drop the oldest turns of a conversation that is too long, unless its request forbids that. Off: OpenAI's and Anthropic's
@@ -74,30 +189,57 @@ class Settings:
     """Truncate an input of `/v1/embeddings` that is too long for the model. Off: the request is rejected."""
     check_token_ids: bool = field(default=True, kw_only=True)
     """Reject token ids for an embedding model if they appear to come from another tokenizer."""
-    api_body_limit_bytes: int = 128 * 1024**2
+    api_body_limit_bytes: int = _setting(128 * 1024**2, minimum=1)
     """Size limit for an HTTP request. A long conversation has a few MB, and 5 MB more for each photo. Raising it lets a request
     use more memory before it is checked."""
     api_first_token_wait_seconds: float = 8.0
     """How long the HTTP status of a streamed response waits for the first token, so that a failure can still set the status.
     Raising it risks that clients and proxies time out (the strictest known: 10 s)."""
-    api_heartbeat_seconds: float = 8.0
+    api_heartbeat_seconds: float = _setting(8.0, minimum=0.001)
     """Interval of heartbeats in a stream without tokens."""
     api_heartbeat_as_delta: bool = False
     """Send heartbeats as empty deltas, for clients that cannot parse comments in event streams."""
-    request_deadline_seconds: float = 0.0
+    request_deadline_seconds: float = _setting(0.0, zero_means="no limit")
     """Time limit for a whole request, including placing and loading the model. 0: none."""
     request_stall_seconds: float = field(default=600.0, kw_only=True)
     """A request fails after this time without progress. Loading, prefill, tokens, and the work of requests that it waits for
     count as progress. 0: never."""
-    node_wait_seconds: float = field(default=600.0, kw_only=True)
+    node_wait_seconds: float = _setting(600.0, kw_only=True, name="node_wait", zero_means="never wait")
     """How long a response waits for a laptop that its model needs, and how long this node keeps its layers for that. 0: never."""
-    peers: tuple[str, ...] = ()
+    peers: tuple[str, ...] = _setting(
+        (),
+        flag=SettingFlag(
+            _NETWORK,
+            "Address of another agent, for networks that filter multicast. One is enough.",
+            metavar="HOST:PORT",
+            names=("--peer",),
+            repeats=True,
+        ),
+    )
     """`host:port` of other agents, for networks that filter multicast. One is enough."""
-    discovery: bool = True
+    discovery: bool = _setting(
+        True,
+        flag=SettingFlag(
+            _NETWORK, "Do not announce this node on the LAN, and do not look for others.", names=("--no-discovery",)
+        ),
+    )
     """Announce this node on the LAN and listen for others."""
-    loopback: bool = False
+    loopback: bool = _setting(
+        False,
+        flag=SettingFlag(
+            _NETWORK, "Use loopback addresses too. For several agents on one machine.", names=("--loopback",)
+        ),
+    )
     """Announce loopback addresses too, for several agents on one machine."""
-    trust_lan: bool = False
+    trust_lan: bool = _setting(
+        False,
+        flag=SettingFlag(
+            _NETWORK,
+            "Nodes that run a model together may exchange activations unencrypted, over MLX's ring or RDMA, if that is"
+            " faster. Only where you trust everyone in the network.",
+            names=("--trust-lan",),
+        ),
+    )
     """Allow MLX's own channels between nodes that run a model together. They are neither encrypted nor authenticated."""
 
     probe_bytes_per_hour: int = PROBE_BYTES_PER_HOUR
@@ -109,70 +251,199 @@ class Settings:
     bandwidth only from real frames."""
 
     # --- machine ---
-    gpus: tuple[str, ...] = field(default=(), kw_only=True)
+    gpus: tuple[str, ...] = _setting(
+        (),
+        kw_only=True,
+        aliases=("gpu",),
+        flag=SettingFlag(
+            _MACHINE,
+            "NVIDIA GPUs to use, by their numbers or UUIDs in nvidia-smi -L. none: compute on the CPU.",
+            metavar="0,1|all|none",
+            default="all that CUDA_VISIBLE_DEVICES allows",
+        ),
+    )
     """NVIDIA GPUs to use, by their numbers or UUIDs in nvidia-smi; `all`; or `none` for the CPU. Each GPU becomes a node.
     Without it: all that CUDA_VISIBLE_DEVICES allows."""
-    memory_limit_bytes: int = 0
+    memory_limit_bytes: int = _setting(
+        0,
+        name="memory",
+        zero_means="automatic",
+        flag=SettingFlag(
+            _MACHINE,
+            "Memory for all models together. A size such as 8GiB is always offered; a share such as 50% is an upper "
+            "limit.",
+            metavar="SIZE",
+            default="the available memory minus a tenth, tracked as it changes",
+        ),
+    )
     """Memory for all models together. 0: the available memory minus the reserve."""
     memory_limit_follows: bool = field(default=False, kw_only=True)
     """The limit is only an upper bound: less is offered while less is available. `--memory 50%` sets it."""
-    memory_limit_share: float = field(default=0.0, kw_only=True)
+    memory_limit_share: float = _setting(0.0, kw_only=True, maximum=1)
     """An upper bound as a share of main memory, or of a discrete GPU's, in place of the limit. `--memory 50%` sets it. 0: none."""
-    memory_reserve: float = 0.1
+    memory_reserve: float = _setting(0.1, maximum=0.99)
     """Share of usable memory that is never leased. Raising it wastes memory; lowering it risks swapping."""
     runner_overhead_bytes: int = RUNNER_OVERHEAD_BYTES
     """Memory of a runner besides its arrays: Python, libraries, freed memory and copies of inputs."""
-    leave_at_battery_percent: float = 5.0
+    leave_at_battery_percent: float = _setting(
+        5.0,
+        name="leave_at_battery",
+        maximum=100,
+        zero_means="never",
+        flag=SettingFlag(
+            _MACHINE, "Leave, as with Ctrl-C, when the battery discharges to this level. 0: never.", metavar="PERCENT"
+        ),
+    )
     """Leave the mesh when the battery is not charging and has this much left, which is a minute or two of work. 0: never."""
-    stay_awake: bool = field(default=True, kw_only=True)
+    stay_awake: bool = _setting(
+        True,
+        kw_only=True,
+        variable="MESHINFER_STAY_AWAKE",
+        flag=SettingFlag(
+            _MACHINE,
+            "Prevent idle sleep while this node serves a request, loads a model or transfers its files (also: "
+            "{variable}).",
+        ),
+    )
     """Prevent idle sleep while this node serves a request, loads a model or transfers its files. A closed lid still suspends it."""
 
     # --- the prefix cache on disk ---
-    disk_cache: bool = field(default=True, kw_only=True)
+    disk_cache: bool = _setting(
+        True,
+        kw_only=True,
+        variable="MESHINFER_DISK_CACHE",
+        flag=SettingFlag(
+            _MACHINE, "Keep the prefix cache on this node's disk; also {variable}. Off deletes what is stored."
+        ),
+    )
     """Keep the prefix cache, and replicas of other nodes' caches, on this node's disk. Off deletes what is stored."""
-    disk_cache_bytes: int = field(default=0, kw_only=True)
+    disk_cache_bytes: int = _setting(
+        0,
+        kw_only=True,
+        name="disk_cache_size",
+        variable="MESHINFER_DISK_CACHE_SIZE",
+        zero_means="automatic",
+        flag=SettingFlag(
+            _MACHINE,
+            "Size limit of the prefix cache on disk, such as 20GiB; also {variable}. 0: the default.",
+            metavar="SIZE",
+            default="a tenth of the disk, at most 50GiB",
+        ),
+    )
     """Size limit of the prefix cache on disk. 0: a tenth of the disk, at most 50 GiB."""
-    disk_cache_seconds: float = field(default=MAX_AGE_SECONDS, kw_only=True)
+    disk_cache_seconds: float = _setting(
+        MAX_AGE_SECONDS,
+        kw_only=True,
+        name="disk_cache_age",
+        variable="MESHINFER_DISK_CACHE_AGE",
+        zero_means="never delete",
+        flag=SettingFlag(
+            _MACHINE,
+            "Delete cached prefixes from the disk after this time without a use; also {variable}. 0: never.",
+            metavar="DURATION",
+        ),
+    )
     """Delete cached prefixes from the disk after this time without a use. 0: never."""
 
     # --- placement ---
-    context_tokens: int = 4096
+    context_tokens: int = _setting(
+        4096,
+        name="context",
+        minimum=1,
+        flag=SettingFlag(
+            _MACHINE,
+            "Tokens of KV cache to reserve per conversation at first. It grows when conversations need more.",
+            metavar="TOKENS",
+        ),
+    )
     """Tokens of KV cache that a model reserves at first for each concurrent session. The pool grows when a conversation needs
     more."""
-    concurrency: int = 4
+    concurrency: int = _setting(
+        4,
+        minimum=1,
+        flag=SettingFlag(
+            _MACHINE, "Number of conversations to reserve memory for when a request places its model.", metavar="COUNT"
+        ),
+    )
     """Number of sessions that a model runs at once."""
-    activations: Literal["exact", "auto"] = "exact"
+    activations: Literal["exact", "auto"] = _setting(
+        "exact",
+        flag=SettingFlag(
+            _MACHINE,
+            "auto: when a request places its model, activations may be sent with less precision over slow links. That "
+            "can change tokens.",
+        ),
+    )
     """Precision of activations between nodes, for models that requests load. `auto`: less precision over slow links, which
     can change tokens."""
-    kv_cache: Literal["auto", "f32", "f16", "q8"] = field(default="auto", kw_only=True)
+    kv_cache: Literal["auto", "f32", "f16", "q8"] = _setting(
+        "auto",
+        kw_only=True,
+        variable="MESHINFER_KV_CACHE",
+        flag=SettingFlag(
+            _MACHINE,
+            "Format of the KV cache of models that this node loads; also {variable}. auto: f16, or q8 if the model or "
+            "the context does not fit otherwise.",
+            names=("--kv-cache", "--kv-cache-type"),
+        ),
+    )
     """Format of the KV cache of models that this node loads. `auto`: f16, or q8 if the model or the context does not fit
     otherwise."""
-    engine: Literal["auto", "mlx", "llama"] = field(default="auto", kw_only=True)
+    engine: Literal["auto", "mlx", "llama"] = _setting(
+        "auto",
+        kw_only=True,
+        aliases=("engines",),
+        variable="MESHINFER_ENGINE",
+        flag=SettingFlag(
+            _MACHINE, "The engine that this node offers; also {variable}. auto: MLX, and llama.cpp if it is installed."
+        ),
+    )
     """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
     mtp: bool = field(default=True, kw_only=True)
     """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
-    prefill_chunk_tokens: int = 512
+    prefill_chunk_tokens: int = _setting(512, minimum=1)
     """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
-    instances_per_model: int = 4
+    instances_per_model: int = _setting(4, minimum=1)
     """Maximum number of instances of a model, each on other nodes, that are placed because requests queue. 1: never a second
     one. Above 1, an embedder may get one on every node."""
-    keep_alive_seconds: float = 0.0
+    keep_alive_seconds: float = _setting(
+        0.0,
+        name="keep_alive",
+        zero_means="never unload",
+        flag=SettingFlag(
+            _MACHINE,
+            "Unload models that this node helps to serve after this time without requests, such as 30m. 0 or -1: "
+            "never.",
+            metavar="DURATION",
+            default="never",
+        ),
+    )
     """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
-    pinned_models: tuple[ModelId, ...] = ()
+    pinned_models: tuple[ModelId, ...] = _setting(
+        (),
+        flag=SettingFlag(
+            _MACHINE,
+            "Load this model at the start, and never unload it for lack of requests or memory. Stored for later "
+            "starts.",
+            metavar="MODEL",
+            names=("--pin",),
+            repeats=True,
+        ),
+    )
     """Models that are loaded at the start and never evicted."""
-    lease_seconds: float = 7.0
+    lease_seconds: float = _setting(7.0, minimum=0.001)
     """Memory that a placement has leased but not committed is released after this. It covers two call timeouts (the other
     leases, and the commit) and one second. Raising it reserves memory longer for a planner that does not respond any more."""
-    call_timeout_seconds: float = 3.0
+    call_timeout_seconds: float = _setting(3.0, minimum=0.001)
     """Time limit for a control call to a live node. Raising it delays the next candidate."""
     spare_runner: bool = True
     """Keep one idle runner process while there is memory for it (`runner_overhead_bytes`). A seat then loads 1 s sooner,
     which is most of the pause when a repair has to load layers elsewhere."""
     standby: bool = field(default=True, kw_only=True)
     """Keep the layers that this node would take over from another loaded, while their memory is idle and it is not on battery."""
-    load_stall_seconds: float = 60.0
+    load_stall_seconds: float = _setting(60.0, minimum=0.001)
     """A runner that makes no progress loading for this long is ended."""
-    request_queue_limit: int = 64
+    request_queue_limit: int = _setting(64, minimum=1)
     """Limit for concurrent requests with this node as their origin; further ones get 429."""
 
     def offered_engines(self, extras: Collection[str]) -> tuple[str, ...]:
@@ -195,3 +466,9 @@ class Settings:
         interface. Every channel needs a pinned certificate and a one-time token.
         """
         return self.listen_host if self.listen_host.startswith("127.") else "0.0.0.0"  # noqa: S104
+
+
+SPECS: dict[str, SettingSpec] = {
+    each.name: each.metadata.get("spec", SettingSpec()) for each in fields(Settings) if each.name != "home"
+}
+"""All settings, by field. The home is not a setting: it holds them."""

@@ -25,7 +25,8 @@ import psutil
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
 from meshinfer.cli.agent_client import get, open_stream
 from meshinfer.cli.instances import is_answering
-from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
+from meshinfer.cli.settings import kinds
+from meshinfer.cli.settings_file import VARIABLES, chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.system.files import move
 from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
@@ -54,7 +55,7 @@ _SERVICE_POLL_SECONDS = 0.5
 _PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
 _WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
 _PATH_VARIABLES = (
-    "MESHINFER_MODELS",
+    *(variable for field, variable in VARIABLES.items() if kinds()[field] is Path),
     "MESHINFER_CACHE",
     "MESHINFER_WHEEL_DIR",
     "HF_HOME",

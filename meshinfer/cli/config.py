@@ -22,6 +22,7 @@ from meshinfer.cli.settings import (
     descriptions,
     field_named,
     format_value,
+    has_unit,
     kinds,
     memory_shortage,
     parse_value,
@@ -38,7 +39,7 @@ from meshinfer.cli.settings_file import (
     written_text,
 )
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
-from meshinfer.config import Settings
+from meshinfer.config import SPECS, Settings
 from meshinfer.system.terminal import is_terminal
 from meshinfer.transport.home_lock import agent_runs
 
@@ -47,17 +48,6 @@ from meshinfer.transport.home_lock import agent_runs
 app = App(rich_markup_mode="markdown")
 
 _HIDDEN = "********"
-_ZERO_MEANS = {
-    "memory_limit_bytes": "automatic",
-    "keep_alive_seconds": "never unload",
-    "leave_at_battery_percent": "never",
-    "request_deadline_seconds": "no limit",
-    "disk_cache_bytes": "automatic",
-    "disk_cache_seconds": "never delete",
-    "node_wait_seconds": "never wait",
-    "listen_port": "any free port",
-    "api_port": "any free port",
-}
 
 
 def _setting_names(incomplete: str) -> list[str]:
@@ -176,18 +166,14 @@ def _text(field: str, value: Any) -> str:
     return _HIDDEN if field in SECRETS and value else format_value(field, value)
 
 
-def _has_unit(field: str) -> bool:
-    return "_bytes" in field or field.endswith("_seconds")
-
-
 def _as_written(home: Path, field: str, value: Any) -> str:
     """An amount keeps the unit that the user gave: `50%` is not the size that it amounts to."""
-    return (written_text(home, field) if _has_unit(field) else None) or _text(field, value)
+    return (written_text(home, field) if has_unit(field) else None) or _text(field, value)
 
 
 def _explained(home: Path, field: str, value: Any) -> str:
-    text = _as_written(home, field, value)
-    return f"{text} ({_ZERO_MEANS[field]})" if not value and field in _ZERO_MEANS and text != "never" else text
+    text, meaning = _as_written(home, field, value), SPECS[field].zero_means
+    return f"{text} ({meaning})" if not value and meaning and text != "never" else text
 
 
 def _check_memory(home: Path, limit_bytes: int) -> None:
@@ -209,7 +195,7 @@ def _for_file(field: str, value: Any, text: str) -> object:
     """What to write: an amount keeps the unit that the user gave."""
     if isinstance(value, tuple):
         return list[str](value)
-    if _has_unit(field):
+    if has_unit(field):
         return int(text) if text.strip().isdecimal() else text.strip()
     return format_value(field, value) if value is None or isinstance(value, Path) else value
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 from urllib.parse import urlsplit
@@ -18,11 +17,11 @@ from typer.core import TyperCommand, TyperGroup
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
-from meshinfer.cli.settings import parse_item, seconds_or_zero
+from meshinfer.cli.settings import seconds_or_zero
 from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import show_details
-from meshinfer.config import default_home
+from meshinfer.config import Settings, default_home
 from meshinfer.system.file_names import typed_path
 from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.transport.home_lock import api_of
@@ -67,7 +66,7 @@ def _nothing(ctx: Any) -> None:
 
 Value = TypeVar("Value")
 
-DEFAULT_API_PORT = 52415
+DEFAULT_API_PORT = Settings.api_port
 DEFAULT_API_URL = f"http://127.0.0.1:{DEFAULT_API_PORT}"
 _CLIENT_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 """The suffix of OpenAI clients' base URL."""
@@ -105,8 +104,6 @@ memory_text = reads(_memory_text, "SIZE")
 duration = reads(parse_duration, "DURATION")
 time_limit = reads(parse_time_limit, "DURATION")
 time_setting = reads(seconds_or_zero, "DURATION")
-web_origin = reads(partial(parse_item, "allow_origins"), "ORIGIN")
-host_name = reads(partial(parse_item, "allow_hosts"), "NAME")
 
 
 def api_url(text: str) -> str:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.options import App, HomeOption, home_or_default
+from meshinfer.cli.settings import kinds
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
+from meshinfer.cli.up_options import UpOptions, flag_names, parse_up_options
 from meshinfer.system.processes import module_command
 from meshinfer.system.services import service_manager
 from meshinfer.transport.home_lock import agent_runs
@@ -52,7 +54,7 @@ def install(
         manager.install(command, carried(os.environ))
         url = await_service(manager, place)
     # macOS exempts programs in Terminal from Local Network privacy, but not launchd agents.
-    if refusal := lan_refusal(url, options["api_key"] or api_key_of(place)):
+    if refusal := lan_refusal(url, options.flags.get("api_key") or api_key_of(place)):
         err.print(Text(f"The agent starts at each login, but {refusal}.", style="yellow"), soft_wrap=True)
     else:
         err.print("The agent runs, and starts at each login.")
@@ -61,16 +63,15 @@ def install(
         err.print(manager.hint, soft_wrap=True)
 
 
-def _check(arguments: list[str]) -> dict[str, Any]:
+def _check(arguments: list[str]) -> UpOptions:
     """Parse the options as `up` would: errors are reported here, and not in a log."""
-    from meshinfer.cli.app import app as commands
-
-    group: Any = typer.main.get_command(commands)
-    given = group.commands["up"].make_context("meshinfer up", [*arguments]).params
-    for option, path in (("--mesh-key-file", given["mesh_key_file"]), ("--models-dir", given["models_dir"])):
-        if path and not Path(path).expanduser().is_absolute():
-            raise BadInput(f"{option} {path}", expected="an absolute path: a service starts in another directory")
-    return given
+    options = parse_up_options(arguments)
+    for field, value in options.flags.items():
+        if kinds()[field] is Path and not Path(value).expanduser().is_absolute():
+            raise BadInput(
+                f"{flag_names(field)[0]} {value}", expected="an absolute path: a service starts in another directory"
+            )
+    return options
 
 
 @app.command()

@@ -9,7 +9,7 @@ import inspect
 import itertools
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from types import UnionType
@@ -17,56 +17,22 @@ from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import MIB, format_bytes, parse_bytes, parse_memory, parse_time_limit
-from meshinfer.config import Settings
+from meshinfer.config import SPECS, Settings
 from meshinfer.system.file_names import typed_path
 from meshinfer.topology.kv_format import parse_kv_choice
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
-SECRETS = frozenset({"api_key"})
+SECRETS = frozenset(field for field, spec in SPECS.items() if spec.is_secret)
 """Settings whose values are never printed."""
 
-_SHOWN_AS = {
-    "memory_limit_bytes": "memory",
-    "context_tokens": "context",
-    "keep_alive_seconds": "keep_alive",
-    "listen_port": "port",
-    "leave_at_battery_percent": "leave_at_battery",
-    "disk_cache_bytes": "disk_cache_size",
-    "disk_cache_seconds": "disk_cache_age",
-    "node_wait_seconds": "node_wait",
-}
-"""Settings that go by the name of their option of `up`. The name of the field is accepted too."""
-_ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
-    "open": "open_mesh",
-    "gpu": "gpus",
-    "engines": "engine",
-    "peer": "peers",
-    "pin": "pinned_models",
-    "allow_origin": "allow_origins",
-    "allow_host": "allow_hosts",
-    "models": "models_dir",
-    "kv_cache_type": "kv_cache",
-}
-_RANGES: Mapping[str, tuple[float, float]] = {
-    "listen_port": (0, 65535),
-    "api_port": (0, 65535),
-    "memory_reserve": (0, 0.99),
-    "memory_limit_share": (0, 1),
-    "leave_at_battery_percent": (0, 100),
-    **dict.fromkeys(("context_tokens", "concurrency", "prefill_chunk_tokens", "instances_per_model"), (1, math.inf)),
-    **dict.fromkeys(("request_queue_limit", "api_body_limit_bytes"), (1, math.inf)),
-    **dict.fromkeys(("lease_seconds", "call_timeout_seconds", "load_stall_seconds"), (0.001, math.inf)),
-    "api_heartbeat_seconds": (0.001, math.inf),
-}
-"""Inclusive limits. Other numbers only have to be finite and not negative."""
 _SWITCH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 
 @functools.cache
 def kinds() -> dict[str, Any]:
-    """The type of each setting, without `| None`. The home is not a setting: it holds them."""
-    hints = {name: kind for name, kind in get_type_hints(Settings).items() if name != "home"}
+    """The type of each setting, without `| None`."""
+    hints = {name: kind for name, kind in get_type_hints(Settings).items() if name in SPECS}
     return {name: get_args(kind)[0] if isinstance(kind, UnionType) else kind for name, kind in hints.items()}
 
 
@@ -82,7 +48,25 @@ def descriptions() -> dict[str, str]:
 
 def shown_name(field: str) -> str:
     """The name under which users see a field of `Settings`."""
-    return _SHOWN_AS.get(field, field)
+    return (SPECS[field].name or field) if field in SPECS else field
+
+
+def has_unit(field: str) -> bool:
+    """Whether a setting is a size or a duration."""
+    return "_bytes" in field or field.endswith("_seconds")
+
+
+@functools.cache
+def _fields_by_name() -> dict[str, str]:
+    known = {field: field for field in SPECS}
+    for field, spec in SPECS.items():
+        flags = [name for name in (spec.flag.names if spec.flag else ()) if not name.startswith("--no-")]
+        known |= dict.fromkeys(map(_plain, (shown_name(field), *spec.aliases, *flags)), field)
+    return known
+
+
+def _plain(name: str) -> str:
+    return name.strip().lstrip("-").replace("-", "_").replace(".", "_").lower()
 
 
 def field_named(name: str) -> str:
@@ -91,8 +75,7 @@ def field_named(name: str) -> str:
     Raises:
         BadInput: there is none. The error suggests similar names.
     """
-    plain = name.strip().lstrip("-").replace("-", "_").replace(".", "_").lower()
-    known = {field: field for field in kinds()} | _ALIASES
+    plain, known = _plain(name), _fields_by_name()
     if plain in known:
         return known[plain]
     similar = difflib.get_close_matches(plain, known, cutoff=0.7) or [each for each in known if plain in each]
@@ -208,7 +191,7 @@ def _path(field: str, text: str, base: Path) -> Path | None:
 
 
 def _number(field: str, kind: Any, text: str) -> float:
-    low, high = _RANGES.get(field, (0, math.inf))
+    low, high = SPECS[field].minimum, SPECS[field].maximum
     try:
         if field == "memory_limit_bytes":
             from meshinfer.system.memory import total_bytes

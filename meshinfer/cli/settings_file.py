@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, share_settings, shown_name
-from meshinfer.config import Settings, default_home
+from meshinfer.config import SPECS, Settings, default_home
 from meshinfer.system.files import write_atomically
 from meshinfer.system.privacy import make_private
 from meshinfer.transport.home_lock import make_home
@@ -24,17 +24,7 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 FILE_NAME = "settings.toml"
-VARIABLES = {
-    "api_key": "MESHINFER_API_KEY",
-    "models_dir": "MESHINFER_MODELS",
-    "stay_awake": "MESHINFER_STAY_AWAKE",
-    "kv_cache": "MESHINFER_KV_CACHE",
-    "engine": "MESHINFER_ENGINE",
-    "disk_cache": "MESHINFER_DISK_CACHE",
-    "disk_cache_bytes": "MESHINFER_DISK_CACHE_SIZE",
-    "disk_cache_seconds": "MESHINFER_DISK_CACHE_AGE",
-    "fetch_image_urls": "MESHINFER_FETCH_IMAGE_URLS",
-}
+VARIABLES = {field: spec.variable for field, spec in SPECS.items() if spec.variable}
 """The environment variables that hold a setting."""
 
 _HEADER = "# Settings of meshinfer. `meshinfer config` lists and changes them.\n"

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from meshinfer.cli.chat import read_question
 from meshinfer.cli.load import saved_placement
+from meshinfer.cli.options import reads
+from meshinfer.cli.settings import parse_item
+
+web_origin = reads(partial(parse_item, "allow_origins"), "ORIGIN")
+host_name = reads(partial(parse_item, "allow_hosts"), "NAME")
 
 
 def whole_question(words: Sequence[str]) -> str | None:

@@ -4,10 +4,12 @@ import json
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import httpx
 import pytest
+from typer.main import get_command
 from typer.testing import CliRunner
 
 from meshinfer.cli.agent_client import explain
@@ -43,6 +45,27 @@ def test_every_command_has_help(command: str):
     assert result.exit_code == 0
     assert "Usage" in result.stdout
     assert not re.search(r"<(bool|int|str|list)|\{", result.stdout), "types of Python say nothing to users"
+
+
+def command_modules(command) -> set[str]:
+    members = getattr(command, "commands", {}).values()
+    return set().union(*map(command_modules, members)) or {command.callback.__module__}
+
+
+def test_the_import_contract_lists_every_command():
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))
+    (contract,) = (each for each in project["tool"]["importlinter"]["contracts"] if each["name"].startswith("Commands"))
+
+    assert {*contract["protected_modules"]} == command_modules(get_command(app))
+
+
+def test_the_python_api_loads_no_command():
+    """The contracts do not see what importing a parent package loads."""
+    look = "import sys, meshinfer.python_api; print(*sys.modules)"
+
+    loaded = subprocess.run([sys.executable, "-c", look], capture_output=True, text=True, check=True, timeout=60)
+
+    assert command_modules(get_command(app)).isdisjoint(loaded.stdout.split())
 
 
 def test_help_imports_no_slow_package():

@@ -38,7 +38,7 @@ def started_with(monkeypatch: pytest.MonkeyPatch, *options: str) -> Settings:
     """The settings with which `up` would run the agent."""
     given: list[Settings] = []
     monkeypatch.setattr(cli_up, "_run", lambda settings, *_, **__: given.append(settings))
-    monkeypatch.setattr(cli_up, "_log_to_stderr", lambda *_, **__: None)
+    monkeypatch.setattr(cli_up, "log_to_stderr", lambda *_, **__: None)
     result = CliRunner().invoke(app, ["up", *options])
     assert result.exit_code == 0, result.output
     return given[0]

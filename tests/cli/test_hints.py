@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.cli.terminal import home_option, with_home
-from meshinfer.cli.up import _Formatter
+from meshinfer.cli.up_output import _Formatter
 from meshinfer.config import default_home
 from meshinfer.system.terminal import command_line
 from meshinfer.transport.home_lock import note_api, one_agent

@@ -61,7 +61,7 @@ def test_the_owner_can_let_the_machine_sleep(
     (tmp_path / "settings.toml").write_text(file)
     monkeypatch.setenv("MESHINFER_STAY_AWAKE", variable)
     monkeypatch.setattr(up, "_run", run := Mock())
-    monkeypatch.setattr(up, "_log_to_stderr", Mock())
+    monkeypatch.setattr(up, "log_to_stderr", Mock())
     assert CliRunner().invoke(app, ["up", "--home", str(tmp_path), *options]).exit_code == 0
     assert run.call_args.args[0].stay_awake is stays_awake
 
@@ -93,6 +93,6 @@ def test_the_owner_can_limit_the_cache_on_disk(
     for suffix, value in variables.items():
         monkeypatch.setenv(f"MESHINFER_DISK_CACHE{suffix}", value)
     monkeypatch.setattr(up, "_run", run := Mock())
-    monkeypatch.setattr(up, "_log_to_stderr", Mock())
+    monkeypatch.setattr(up, "log_to_stderr", Mock())
     assert CliRunner().invoke(app, ["up", "--home", str(tmp_path), *options]).exit_code == (0 if limits else 2)
     assert [call.args[0].cache_limits for call in run.call_args_list] == ([limits] if limits else [])

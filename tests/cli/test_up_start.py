@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.api.sign_in import SignInCookies
-from meshinfer.cli.up import print_sign_in_link
+from meshinfer.cli.up_output import print_sign_in_link
 
 # Importing trio, the first slow library, fails. So all earlier output came before the slow imports.
 WITHOUT_LIBRARIES = "import sys; sys.modules['trio'] = None; from meshinfer.cli import main; main()"

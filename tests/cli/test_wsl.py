@@ -57,7 +57,7 @@ def test_without_wslinfo_only_an_old_wsl_2_has_nat(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("mode", ["nat", "mirrored"])
 def test_up_join_and_invite_explain_nat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     monkeypatch.setattr(up, "_run", Mock())
-    monkeypatch.setattr(up, "_log_to_stderr", Mock())
+    monkeypatch.setattr(up, "log_to_stderr", Mock())
     set_mode(tmp_path, mode)
     for words in (["up"], ["join", new_join_code().reveal()], ["invite"]):
         done = CliRunner().invoke(app, [*words, "--home", str(tmp_path / "home")])
