@@ -1,4 +1,4 @@
-"""The interface between the HTTP API and the agent. `agent.py` provides the real backend, tests provide a fake."""
+"""The interface between the HTTP API and the agent. `agent_parts.py` builds the real backend, tests provide a fake."""
 
 from __future__ import annotations
 

@@ -24,6 +24,7 @@ from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
 from meshinfer.serving.seats.blocked_paths import BlockedPaths
 from meshinfer.serving.seats.runner_process import Runner
+from meshinfer.system.power import Battery
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -121,6 +122,10 @@ class ThisNode:
     """`Mesh.was_away`."""
     describe_found: Callable[[ModelId], Awaitable[FoundDescription | None]] | None = None
     """`ModelFiles.describe_found`."""
+    save_setting: Callable[[str, object], None] = lambda _field, _value: None
+    """Stores a setting for later starts. It blocks, and may raise a MeshinferError."""
+    read_battery: Callable[[], Battery | None] = lambda: None
+    """The state of the battery, if there is one. It blocks."""
 
     async def seat_path(
         self,

@@ -46,7 +46,7 @@ class CacheControl:
         settings = this_node.settings
         self._privacy = CachePrivacy(store, settings.home, settings.cache_limits, this_node.mesh_id)
         self._changing = trio.Lock()
-        self.save_switch: Callable[[bool], None] = lambda _on: None
+        self.save_switch: Callable[[bool], None] = partial(this_node.save_setting, "disk_cache")
         """Writes this node's own switch to its settings. It blocks, and may raise a MeshinferError."""
         self._privacy.enforce()  # before any runner starts
         self._announce()

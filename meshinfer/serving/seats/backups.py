@@ -123,7 +123,7 @@ class Backups:
         self._ledger = ledger
         self._perform = perform
         self._backups: dict[SeatKey, Backup] = {}
-        self.read_battery: Callable[[], Battery | None] = lambda: None
+        self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
         self._is_on_battery, self._battery_read_at = False, -math.inf
 

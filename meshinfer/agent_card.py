@@ -1,0 +1,124 @@
+"""Writes this node's first card, and keeps its models, transfers and load up to date."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import trio
+
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.config import Settings
+from meshinfer.mesh.own_card import OwnCard, build_version
+from meshinfer.models.formats.extras import installed_extras
+from meshinfer.models.parts import PartStore
+from meshinfer.models.progress import running_pulls
+from meshinfer.models.store import ModelStore
+from meshinfer.models.versions import announced_versions, observe_versions
+from meshinfer.serving.machine.facts import MachineFacts
+from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
+from meshinfer.serving.model_files.pulls import Transfers
+from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
+from meshinfer.topology.graph import Topology, quantise
+
+log = logging.getLogger("meshinfer.agent")
+
+MODELS_ON_CARD = 64
+"""The limit of `NodeCard.models`. Other nodes would refuse a card with more."""
+TRANSFERS_ON_CARD = 16
+LOOK_AROUND_SECONDS = 2.0
+"""Interval for checking this node's model store, transfers and load. A model that the command line pulls is announced after
+this.
+"""
+
+
+def first_card(
+    node_id: NodeId, name: str, settings: Settings, machine: MachineFacts, store: ModelStore, parts: PartStore
+) -> NodeCard:
+    return NodeCard(
+        node_id=node_id,
+        incarnation=0,
+        version=0,
+        name=name[:128].encode(errors="replace").decode(),  # a name from the shell can have invalid bytes
+        agent_version=build_version(),
+        addresses=(),
+        api_url="",
+        platform=machine.platform,
+        accelerator=machine.accelerator,
+        cpu_cores=machine.cpu_cores,
+        memory_total_bytes=machine.memory_total_bytes,
+        memory_usable_bytes=machine.memory_usable_bytes,
+        memory_promised_bytes=0,
+        runner_overhead_bytes=settings.runner_overhead_bytes,
+        computes_float32=machine.computes_float32,
+        keeps_weights=machine.keeps_weights,
+        tensor_groups=True,
+        rolls_back=True,
+        encodes_activations=True,
+        kv_formats=True,
+        extras=installed_extras(),
+        engines=settings.offered_engines(installed_extras()),
+        reads_gguf=True,
+        uses_mtp=settings.mtp,
+        reads_images=True,
+        runs_embedders=True,
+        load=0.0,
+        models=_shown(store.held()),
+        versions=announced_versions(store, parts),
+        parts=_parts_beside(store.held(), parts.announced_parts()),
+        rank_parts=_parts_beside(store.held(), parts.announced_rank_parts()),
+    )
+
+
+def _shown(held: tuple[HeldModel, ...]) -> tuple[HeldModel, ...]:
+    """The stored models that fit on the card."""
+    if len(held) > MODELS_ON_CARD:
+        left_out = ", ".join(model.model_id for model in held[MODELS_ON_CARD:])
+        log.warning("a card names %d models; the mesh does not see %s here", MODELS_ON_CARD, left_out)
+    return held[:MODELS_ON_CARD]
+
+
+async def announce_models(own_card: OwnCard, store: ModelStore, parts: PartStore) -> None:
+    """Announce a change of the stored models now, so that nodes that wait for it can use it."""
+    versions = await trio.to_thread.run_sync(announced_versions, store, parts)
+    held = await trio.to_thread.run_sync(store.held)
+    here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
+    of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
+    own_card.update(models=_shown(held), parts=here, rank_parts=of_ranks, versions=versions)
+
+
+def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> tuple[HeldPart, ...]:
+    """The stored parts of models that are not here as a whole, as many as fit on the card."""
+    whole = {(model.model_id, model.digest) for model in held}
+    return tuple(part for part in parts if (part.model_id, part.digest) not in whole)[:MODELS_ON_CARD]
+
+
+async def refresh_card(
+    own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
+) -> None:
+    """Keep the card up to date with changes outside this process: models on disk, extras, and the machine's load."""
+    known = own_card.card.models
+    others, polled_at = OthersLoad(), trio.current_time()
+    while True:
+        await sleep_to_tick(LOOK_AROUND_SECONDS)
+        held = await trio.to_thread.run_sync(store.held)
+        here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
+        of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
+        versions = await trio.to_thread.run_sync(announced_versions, store, parts)
+        await trio.to_thread.run_sync(observe_versions, store, topology().nodes)
+        noted = await trio.to_thread.run_sync(running_pulls, store.root)
+        reports = {report.model_id: report for report in (*noted, *transfers.reports())}
+        # In one change, because a complete model may have become a part.
+        models = {"models": _shown(held)} if held != known or held[:MODELS_ON_CARD] != own_card.card.models else {}
+        known = held
+        shown = tuple(reports.values())[:TRANSFERS_ON_CARD]
+        own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, versions=versions, **models)
+        in_use = {placement.model_digest for placement in own_card.card.placements}
+        disk_free_bytes = quantise(await trio.to_thread.run_sync(parts.free_bytes, in_use))
+        own_card.update(disk_free_bytes=int(disk_free_bytes), extras=await trio.to_thread.run_sync(installed_extras))
+        if trio.current_time() >= polled_at + LOOK_SECONDS:
+            polled_at = trio.current_time()
+            load = await trio.to_thread.run_sync(others.look)
+            if is_news(own_card.card, load):
+                own_card.update(load=load)

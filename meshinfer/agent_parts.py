@@ -1,0 +1,290 @@
+"""Builds an agent: creates its parts and connects them. `agent` runs them.
+
+home and mesh key ─► transport (libp2p) ─► mesh (membership) ─► serving (seats, placement, sessions) ─► HTTP API
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshinfer.agent_card import (
+    announce_models,
+    first_card,
+)
+from meshinfer.api.admin.recent_warnings import RecentWarnings
+from meshinfer.api.backend import MemberEntry
+from meshinfer.api.serving_backend import ServingBackend
+from meshinfer.base.errors import FileInUse
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.caches.store import BlockStore, cache_directory
+from meshinfer.config import Settings
+from meshinfer.mesh.mesh import Mesh, MeshSettings
+from meshinfer.mesh.own_card import OwnCard
+from meshinfer.models.deletion import TEXT_DIRECTORY
+from meshinfer.models.parts import PartStore
+from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.exchange import PieceExchange
+from meshinfer.models.transfer.process import PieceProcess
+from meshinfer.models.transfer.throttling import RightOfWay
+from meshinfer.models.transfer.whole_files import TextCache
+from meshinfer.serving.machine.facts import MachineFacts, measure_with, mlx_channels, settings_on
+from meshinfer.serving.machine.gpu_nodes import (
+    FurtherNode,
+    GpuShare,
+    take_device,
+    warn_of_unused,
+)
+from meshinfer.serving.machine.hardware import HardwarePorts, NodeHardware
+from meshinfer.serving.model_files.cards import ModelCards
+from meshinfer.serving.model_files.deletions import ModelDeletions
+from meshinfer.serving.model_files.files import ModelFiles
+from meshinfer.serving.model_files.following import FollowedModels
+from meshinfer.serving.model_files.hub_models import HubModels
+from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
+from meshinfer.serving.model_files.spreading import Spreading
+from meshinfer.serving.peer_tokenizers import MeshTextLibrary
+from meshinfer.serving.seats.runner_process import RunnerProcess
+from meshinfer.serving.service import Serving
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.power import battery
+from meshinfer.text.text_process import TextProcesses
+from meshinfer.topology.placement import ChannelKind
+from meshinfer.transport.certificates import make_certificate
+from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
+from meshinfer.transport.mesh_key import OwnMesh, load_or_make
+from meshinfer.transport.origin_channel import open_origin_channel
+from meshinfer.transport.probe_channel import ProbeListener
+from meshinfer.transport.router import Router
+from meshinfer.transport.shared_port import SharedPort
+from meshinfer.wire.messages import HubModel, ModelInfo
+
+DIAL_SECONDS = 4.5
+"""Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
+
+
+@dataclass(frozen=True, slots=True)
+class AgentSetup:
+    """What an agent has to read and measure before it can be built."""
+
+    name: str
+    settings: Settings
+    """For the device in `machine`."""
+    on_any_device: Settings
+    """The settings without that device's defaults, for the case that it fails."""
+    machine: MachineFacts
+    mlx_channels: tuple[ChannelKind, ...]
+    membership: OwnMesh
+    other_gpus: tuple[GpuShare, ...]
+    further: FurtherNode | None
+
+    @classmethod
+    async def measure(
+        cls, settings: Settings, on_step: Callable[[str], None], further: FurtherNode | None
+    ) -> AgentSetup:
+        """Read the mesh key and choose the device. The caller holds the lock on the home."""
+        membership = await trio.to_thread.run_sync(
+            partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
+        )
+        on_step("measuring this machine")
+        on_any_device, machine, other_gpus = await take_device(settings, measure_with, warn_of_unused, further)
+        return cls(
+            name=settings.name or socket.gethostname().partition(".")[0],
+            settings=settings_on(machine, on_any_device),
+            on_any_device=on_any_device,
+            machine=machine,
+            mlx_channels=await trio.to_thread.run_sync(mlx_channels) if settings.trust_lan else (),
+            membership=membership,
+            other_gpus=tuple(other_gpus),
+            further=further,
+        )
+
+    @property
+    def join_code(self) -> str | None:
+        """None: the mesh is open."""
+        return self.membership.code.reveal() if self.membership.code else None
+
+
+class AgentNetwork:
+    """The parts that reach other nodes. All accept connections at one port."""
+
+    def __init__(self, setup: AgentSetup, store: ModelStore, parts: PartStore) -> None:
+        settings, key = setup.settings, setup.membership.key
+        self.shared_port = SharedPort()
+        self.transport = Libp2pTransport(
+            Libp2pSettings(
+                home=settings.home,
+                mesh_key=key,
+                listen_host=settings.listen_host,
+                listen_port=settings.listen_port,
+                include_loopback=settings.loopback,
+            ),
+            self.shared_port,
+        )
+        card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
+        main_node_id = setup.further.main_node_id if setup.further else ""
+        self.own_card = OwnCard(
+            replace(card, main_node_id=main_node_id, mlx_channels=setup.mlx_channels), settings.home
+        )
+        probes, self.pieces = ProbeListener(settings.channel_host), PieceProcess(settings.channel_host)
+        for listener in (probes, self.pieces):
+            self.shared_port.open(listener.certificate_der, partial(trio.to_thread.run_sync, listener.take))
+        mesh_settings = MeshSettings(
+            settings.home,
+            key.mesh_id,
+            settings.peers,
+            settings.discovery,
+            settings.probe_bytes_per_hour,
+            checks_lan=not settings.listen_host.startswith("127."),
+        )
+        router = Router(self.transport, self.shared_port, key)
+        self.mesh = Mesh(self.transport, self.own_card, mesh_settings, random.Random(), probes, router)  # noqa: S311 - spreads retries
+        self.right_of_way = RightOfWay()
+
+    def members(self) -> tuple[MemberEntry, ...]:
+        now = trio.current_time()
+        return tuple(
+            MemberEntry(one.node_id, one.name, one.state, one.cause, now - one.since_seconds)
+            for one in self.mesh.members()
+        )
+
+    def piece_exchange(self, store: ModelStore, parts: PartStore) -> PieceExchange:
+        """Create the service that sends and fetches the pieces of these stores."""
+        mesh, own_card = self.mesh, self.own_card
+
+        def in_use() -> set[str]:
+            return {placement.model_digest for placement in own_card.card.placements}
+
+        def gives_way(model_id: ModelId, senders: Collection[NodeId]) -> bool:
+            nodes = mesh.topology().by_id
+            known = [nodes[node] for node in senders if node in nodes]
+            return self.right_of_way.gives_way(model_id, own_card.card, known, trio.current_time())
+
+        def called(node_id: NodeId) -> str:
+            return mesh.topology().called(node_id)
+
+        return PieceExchange(
+            store,
+            parts,
+            self.pieces,
+            self.transport,
+            mesh.call,
+            mesh.best_host,
+            in_use,
+            gives_way,
+            called,
+            mesh.with_route,
+        )
+
+
+class AgentParts:
+    """All parts of one agent, connected. No task runs yet."""
+
+    def __init__(
+        self, setup: AgentSetup, warnings: RecentWarnings, save_setting: Callable[[str, object], None]
+    ) -> None:
+        self.setup = setup
+        self.asked_to_leave = trio.Event()
+        settings, further = setup.settings, setup.further
+
+        models_home = further.main_home if further else settings.home
+        self.store = store = ModelStore(settings.models_path, models_home)
+        self.parts = parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
+        self.network = network = AgentNetwork(setup, store, parts)
+        transport, mesh = network.transport, network.mesh
+
+        cards = ModelCards(
+            transport, mesh.call, mesh.topology, store.info, settings.call_timeout_seconds, self._part_info
+        )
+        exchange, text_cache = network.piece_exchange(store, parts), TextCache(settings.home / TEXT_DIRECTORY)
+        self.transfers = Transfers()
+        self.files = files = ModelFiles(store, text_cache, cards, transport, mesh.call, exchange, self.transfers)
+
+        certificate = make_certificate()
+        this_node = ThisNode(
+            settings=settings,
+            transport=transport,
+            mesh=mesh,
+            update_card=network.own_card.update,
+            model_cards=cards,
+            model_path=files.path,
+            hub_models=HubModels(transport, mesh.call, mesh.topology, store.root, _describe_on_hub),
+            describe_found=files.describe_found,
+            layers_path=files.layers_path,
+            start_runner=RunnerProcess.start,
+            open_channel=lambda offer: open_origin_channel(offer, certificate, timeout_seconds=DIAL_SECONDS),
+            origin_certificate_der=certificate.der,
+            shared_port=network.shared_port,
+            block_store=BlockStore(cache_directory(models_home)),
+            transfer_process=network.pieces,
+            mesh_id=setup.membership.key.mesh_id,
+            with_route=mesh.with_route,
+            was_away=mesh.was_away,
+            save_setting=save_setting,
+            read_battery=battery,
+        )
+        self.serving = serving = Serving.of(this_node)
+
+        preview = partial(serving.planner.preview, pulls=True)
+        self.spreading = Spreading(this_node, preview, files, exchange, store, self._get_model)
+        self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread)
+        self.deletions = ModelDeletions(serving, store, self.transfers, self._announce_models)
+        self.followed = FollowedModels(serving, store, self.deletions, self.transfers, self._announce_models)
+        self.backend = ServingBackend(
+            serving,
+            text_directory=files.text_directory,
+            members=network.members,
+            join_code=setup.join_code,
+            pulls=self.pulls,
+            remove_model=self._remove_model,
+            remote_pulls=RemotePulls(transport, mesh.call, self.pulls),
+            warnings=warnings.all,
+            files=files,
+            deletions=self.deletions,
+            followed=self.followed,
+        )
+
+        self.texts = TextProcesses()
+        self.library = MeshTextLibrary(self.texts.load, this_node, files, serving.planner.node_waits.absences)
+        ports = HardwarePorts(this_node, serving.seats, store, parts, self._clear_cache, self.asked_to_leave.set)
+        self.hardware = NodeHardware(setup.on_any_device, setup.machine, ports, further)
+
+    def is_working(self) -> bool:
+        """Whether this node serves a request, loads a model, or sends or receives its files."""
+        return self.serving.is_working() or self.network.pieces.is_running or bool(self.transfers.reports())
+
+    def _part_info(self, model_id: ModelId) -> ModelInfo | None:
+        part = self.parts.find(model_id)
+        return part.info if part else None
+
+    async def _get_model(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
+        try:
+            await self.files.get(model_id, progress)
+        except FileInUse:  # a runner has the old version open
+            if not await self.serving.planner_client.free_if_idle(model_id):
+                raise
+            await self.files.get(model_id, progress)
+        await self._announce_models()
+
+    async def _remove_model(self, model_id: ModelId) -> None:
+        await trio.to_thread.run_sync(self.store.remove, model_id)
+        await self._announce_models()
+
+    async def _announce_models(self) -> None:
+        await announce_models(self.network.own_card, self.store, self.parts)
+
+    async def _clear_cache(self, model_id: ModelId) -> None:
+        if self.serving.cache:
+            await self.serving.cache.clear(model_id, None)
+
+
+def _describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel | None) -> HubModel:
+    from meshinfer.models.sources.hub_headers import describe_on_hub  # noqa: PLC0415 - takes 0.6 s and 30 MB
+
+    return describe_on_hub(model_id, watch, known)
