@@ -66,6 +66,8 @@ class _ModuleWithOldNames(ModuleType):
             return resolve(self._below_package(), name)
         if f"{self._below_package()}.{name}" in _OLD_MODULES | _OLD_PACKAGES and not self._has_submodule(name):
             return import_module(f"{self.__name__}.{name}")
+        if self._below_package() == "cli" and self._has_submodule(name):  # its releases imported all commands
+            return import_module(f"{self.__name__}.{name}")
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: object) -> None:
