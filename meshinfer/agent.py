@@ -18,10 +18,7 @@ from typing import Literal
 
 import trio
 
-from meshinfer.agent_card import (
-    LOOK_AROUND_SECONDS,
-    refresh_card,
-)
+from meshinfer.agent_card import LOOK_AROUND_SECONDS, refresh_card
 from meshinfer.agent_parts import AgentParts, AgentSetup
 from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve

@@ -13,10 +13,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.agent_card import (
-    announce_models,
-    first_card,
-)
+from meshinfer.agent_card import announce_models, first_card
 from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.backend import MemberEntry
 from meshinfer.api.serving_backend import ServingBackend
@@ -35,12 +32,7 @@ from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.serving.machine.facts import MachineFacts, measure_with, mlx_channels, settings_on
-from meshinfer.serving.machine.gpu_nodes import (
-    FurtherNode,
-    GpuShare,
-    take_device,
-    warn_of_unused,
-)
+from meshinfer.serving.machine.gpu_nodes import FurtherNode, GpuShare, take_device, warn_of_unused
 from meshinfer.serving.machine.hardware import HardwarePorts, NodeHardware
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.deletions import ModelDeletions

@@ -17,14 +17,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from meshinfer.base.errors import (
-    ERRORS_BY_CODE,
-    BadInput,
-    DeadlineExceeded,
-    MeshinferError,
-    PeerLost,
-    ProtocolError,
-)
+from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
 from meshinfer.system.sockets import REFUSALS_ARE_SLOW

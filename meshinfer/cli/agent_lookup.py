@@ -15,10 +15,7 @@ from urllib.parse import quote
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.options import (
-    DEFAULT_API_URL,
-    home_or_default,
-)
+from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.transport.home_lock import agent_runs, api_of, models_of
 

@@ -46,7 +46,7 @@ DISCOVERY_SECONDS = 5.0
 """How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
 delays the first response of a laptop that is alone."""
 LEAVE_SECONDS = 60.0
-"""Time limit for `end_agent`. The agent spends at most 45 s on handing over its seats and on its clients' responses, and then ends."""
+"""Time limit of `end_agent`. The agent spends at most 45 s on hand-overs and on its clients' responses."""
 LOOK_SECONDS = 0.1
 
 _PID_NAME = "agent.background"

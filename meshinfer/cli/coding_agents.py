@@ -12,11 +12,7 @@ from dataclasses import dataclass
 from meshinfer.api.clients import AGENT_TIMEOUT_MS, CLAUDE_VARIABLES, OPENCODE_TIMEOUTS, output_limit
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.agent_lookup import (
-    embedders,
-    mesh_names,
-    usable_context,
-)
+from meshinfer.cli.agent_lookup import embedders, mesh_names, usable_context
 from meshinfer.cli.terminal import err
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast

@@ -7,18 +7,10 @@ from typing import Annotated
 import typer
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.engine.extras import (
-    EXTRA_NAMES,
-    add_extra,
-)
+from meshinfer.cli.engine.extras import EXTRA_NAMES, add_extra
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, out, print_json
-from meshinfer.models.formats.extras import (
-    HEIC,
-    LLAMA,
-    VLM,
-    installed_extras,
-)
+from meshinfer.models.formats.extras import HEIC, LLAMA, VLM, installed_extras
 
 _USES = {
     VLM: "for images, and for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",

@@ -8,19 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    meant_model,
-    model_capabilities,
-    usable_context,
-    weights_of,
-)
-from meshinfer.cli.coding_agents import (
-    CODING_AGENTS,
-    Served,
-    only_model,
-    warn_of_short_context,
-)
+from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context, weights_of
+from meshinfer.cli.coding_agents import CODING_AGENTS, Served, only_model, warn_of_short_context
 from meshinfer.cli.instances import Loader, has_cache_for
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err

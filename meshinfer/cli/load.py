@@ -9,14 +9,7 @@ import typer
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model
-from meshinfer.cli.instances import (
-    Loader,
-    engine_wishes,
-    has_engine,
-    has_format,
-    is_same_placement,
-    kv_cache_note,
-)
+from meshinfer.cli.instances import Loader, engine_wishes, has_engine, has_format, is_same_placement, kv_cache_note
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,

@@ -15,14 +15,7 @@ from meshinfer.base.errors import BadInput, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, instances_here
-from meshinfer.cli.agent_lookup import (
-    agent_url,
-    home_names,
-    mesh_names,
-    model_capabilities,
-    store_of,
-    update_selected,
-)
+from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names, model_capabilities, store_of, update_selected
 from meshinfer.cli.engine.extras import offer_for_images, offering_extra
 from meshinfer.cli.home_cache import clear_in_home
 from meshinfer.cli.instances import is_answering
@@ -37,11 +30,7 @@ from meshinfer.cli.options import (
     reads,
 )
 from meshinfer.cli.progress import transfer_text
-from meshinfer.cli.pulling import (
-    get_model,
-    mesh_offer,
-    pull_by_agent,
-)
+from meshinfer.cli.pulling import get_model, mesh_offer, pull_by_agent
 from meshinfer.cli.shell_completion import known_models, mesh_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.models.formats.extras import install_command, installed_extras

@@ -16,15 +16,7 @@ from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
-from meshinfer.cli.mesh_texts import (
-    lost_already,
-    lost_with,
-    name_of,
-    remark_lines,
-    round_trip,
-    short,
-    versions,
-)
+from meshinfer.cli.mesh_texts import lost_already, lost_with, name_of, remark_lines, round_trip, short, versions
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import transfer_text, waiting_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details

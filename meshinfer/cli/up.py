@@ -23,11 +23,7 @@ from meshinfer.cli.settings import memory_shortage
 from meshinfer.cli.settings_file import store
 from meshinfer.cli.terminal import Steps, err, with_home
 from meshinfer.cli.up_options import UpOptions, with_up_options
-from meshinfer.cli.up_output import (
-    log,
-    log_to_stderr,
-    show_started,
-)
+from meshinfer.cli.up_output import log, log_to_stderr, show_started
 from meshinfer.config import Settings
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
