@@ -227,7 +227,7 @@ class HeldSeat:
             yield self.lapses_at, SeatVerdict("drop", f"not repaired in time: {self.error}")
         elif self.role == "ahead":
             yield self.lapses_at, SeatVerdict("drop", f"no epoch used it within {AHEAD_SECONDS:.0f} s")
-        if self.alone_since is not None:
+        if self.alone_since is not None and self.state not in {"cut", "failed"}:
             yield (
                 self.alone_since + MISSING_GRACE_SECONDS,
                 SeatVerdict("cut", "another seat of its instance is missing"),
@@ -287,7 +287,7 @@ class HeldSeat:
         A loaded seat only waits while others are loading: those have deadlines of their own.
         """
         loads = self.runs and not self.is_warm
-        return loads or (self.state == "linking" and not self.others_load and self.role != "standby")
+        return loads or (self.state == "linking" and not self.others_load and self.traits.has_channels)
 
     @property
     def is_warm(self) -> bool:

@@ -6,11 +6,12 @@ from typing import get_args
 import pytest
 
 from meshinfer.serving.instances import AHEAD
-from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
+from meshinfer.serving.seats.held_seat import AHEAD_SECONDS, FAILED_LINGER_SECONDS, HeldSeat, SeatKey
 from meshinfer.serving.seats.memory_budget import MemoryBudget
 from meshinfer.serving.seats.seat_states import NEXT_STATE, ROLES, SeatEvent, SeatRole
 from meshinfer.topology.card import SeatState
 from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.wire.runner_control import Loaded
 from tests.serving.seats.test_ledger import INSTANCE, key, placement
 
 READY: tuple[SeatEvent, ...] = ("commit", "loaded", "linked")
@@ -55,3 +56,17 @@ def test_standbys_give_way_first_and_promised_seats_never(usable: int, count: in
     order = [after(STANDBY_KEY, "commit"), after(key(1), *READY, "cut"), after(key(2), *READY, "supersede")]
     seats = [after(key(3), *READY), *reversed(order)]
     assert MemoryBudget({MAIN_POOL: usable}, seats).to_evict(seats) == order[:count]
+
+
+def test_a_seat_loaded_ahead_waits_as_long_as_its_lease_is_renewed() -> None:
+    seat = after(key(AHEAD), "commit")
+    seat.hear(Loaded(10, 10, 1.0), now=1.0)
+    seat.renew(None, lease_seconds=5.0, now=100.0)
+    assert [at for at, _ in seat.deadlines(stall_seconds=60.0)] == [100.0 + AHEAD_SECONDS]
+
+
+def test_a_missing_neighbour_does_not_shorten_the_report_of_a_failure() -> None:
+    seat = after(key(), *READY)
+    seat.alone_since = 0.0
+    seat.fail("out of memory", "", now=0.0)
+    assert [at for at, _ in seat.deadlines(stall_seconds=60.0)] == [FAILED_LINGER_SECONDS]
