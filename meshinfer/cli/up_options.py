@@ -18,7 +18,7 @@ import typer
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.options import App, HomeOption, memory_text, model_name, peer_addresses, reads, time_setting
 from meshinfer.cli.pins import models_to_pin, pins_at_hand
-from meshinfer.cli.settings import format_value, has_unit, kinds, parse_item, shown_name, with_values
+from meshinfer.cli.settings import format_value, has_unit, kinds, parse_item, parse_value, shown_name, with_values
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import SPECS, Settings
 from meshinfer.system.file_names import typed_path
@@ -156,6 +156,8 @@ def _annotation(field: str) -> Any:
         kind = str
     elif kind is Path:
         checks = {"file_okay": False} if field.endswith("_dir") else {"exists": True, "dir_okay": False}
+    elif field.endswith("_tokens"):
+        checks = {"parser": reads(partial(parse_value, field), flag.metavar)}
     elif kind in {int, float}:
         checks = {"min": spec.minimum, "max": spec.maximum if spec.maximum < math.inf else None}
     if field in _OWN_PARSERS:

@@ -52,7 +52,7 @@ def test_options_beat_variables_which_beat_the_file(home: Path, monkeypatch: pyt
     monkeypatch.setenv("MESHINFER_MODELS", "/variable")
     assert started_with(monkeypatch).models_path == Path("/variable").absolute()
 
-    given = started_with(monkeypatch, "--models-dir", "/option", "--context", "4096", "--keep-alive", "0")
+    given = started_with(monkeypatch, "--models-dir", "/option", "--context", "4k", "--keep-alive", "0")
     assert (given.models_path, given.context_tokens, given.keep_alive_seconds) == (Path("/option").absolute(), 4096, 0)
 
 
