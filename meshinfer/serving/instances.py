@@ -89,7 +89,7 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
             placement = held.get(seat.placement_id)
             # A card counts only for its own node's seats in complete placements, so a wrong card hides no other
             # instance.
-            if placement and seat.epoch != AHEAD and _holds(card.node_id, seat, placement):
+            if placement and not is_ahead(seat) and _holds(card.node_id, seat, placement):
                 copies = placements[seat.instance_id, seat.epoch]
                 if card.kv_formats or seat.placement_id not in copies:  # earlier releases drop newer fields
                     copies[seat.placement_id] = placement
@@ -148,6 +148,11 @@ def _serves(topology: Topology, instance_id: InstanceId, epoch: int, placement: 
     reports = [report_of(topology, instance_id, epoch, placement, index) for index in range(len(placement.seats))]
     is_whole = all(report is not None and report.state == "ready" for report in reports)
     return is_whole and any(report is not None and report.sessions for report in reports)
+
+
+def is_ahead(report: SeatReport) -> bool:
+    """Whether a seat on a card has the role `ahead`."""
+    return report.epoch == AHEAD
 
 
 def report_of(

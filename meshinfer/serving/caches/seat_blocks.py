@@ -26,7 +26,7 @@ from meshinfer.planning.restore import CacheLag, prefill_seconds, transfer_secon
 from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.caches.seat_pull import LIST_SECONDS, SeatPull, sources_of
-from meshinfer.serving.instances import AHEAD
+from meshinfer.serving.instances import is_ahead
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.placement import Placement
@@ -79,7 +79,7 @@ class SeatBlocks:
             is_new = scope not in self._jobs and not self._is_settled(scope)
             if is_new or report.state not in {"ready", "cut"}:
                 pull = self._follow(placement, report.seat_index)
-                if report.epoch != AHEAD and report.state != "ready":  # no token can be delayed
+                if not is_ahead(report) and report.state != "ready":  # no token can be delayed
                     pull.hurry(want.key for want in _running(pull))
         for scope, job in list(self._jobs.items()):
             if now >= job.follows_until and (job.pull.is_done or scope not in seats):

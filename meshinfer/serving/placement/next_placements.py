@@ -24,7 +24,7 @@ from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import AHEAD, Instance
+from meshinfer.serving.instances import Instance, is_ahead
 from meshinfer.serving.placement.failed_runners import BackOff, FailedRunners
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import SeatReport
@@ -230,7 +230,7 @@ def loaded_ahead(instance_id: InstanceId, among: Topology) -> Iterator[Placement
     """Placements for which seats are loaded ahead. If all nodes of an instance were lost, only these are left of it."""
     found: dict[str, Placement] = {}
     for card in among.nodes:
-        ids = {seat.placement_id for seat in card.seats if (seat.instance_id, seat.epoch) == (instance_id, AHEAD)}
+        ids = {seat.placement_id for seat in card.seats if seat.instance_id == instance_id and is_ahead(seat)}
         found |= {each.placement_id: each for each in card.placements if each.placement_id in ids and each.is_whole}
     return (found[key] for key in sorted(found))
 

@@ -46,7 +46,7 @@ change."""
 class SeatKey:
     """Identifies a seat of this node: instance, epoch and position in the placement.
 
-    A seat that belongs to no epoch has `AHEAD` or `STANDBY` in its place. Only this class interprets those values.
+    A seat that belongs to no epoch has `AHEAD` or `STANDBY` in its place. The ledger uses its role instead.
     """
 
     instance_id: InstanceId
