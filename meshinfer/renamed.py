@@ -722,6 +722,8 @@ RENAMED_MEMBERS = {
     "pipeline.prefix_cache:SessionTable": {"kept_sequences": "retired.completing:kept_sequences"},
     "engine.interface:EngineStage": {"open_channel": "retired.pipeline:open_channel"},
     "pipeline.batching:MicroBatches": {"run_ahead": "retired.pipeline:run_ahead"},
+    "pipeline.batching:MicroBatches.__init__": {"draft": "retired.pipeline:with_draft"},
+    "pipeline.seat_loop:SeatLoop": {"first_stage": "retired.pipeline:first_stage"},
     "pipeline.scheduler:Scheduler": {"complete_kept": "retired.completing:complete_kept"},
     "pipeline.waiting_sessions:ScheduledSession": {"only_completes": "retired.completing:only_completes"},
     "pipeline.resume:ResumePlan": {"pieces": "steps"},

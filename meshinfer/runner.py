@@ -278,7 +278,7 @@ def _work(
         lambda done, total, following: agent.send(Loading(done, total, following)),
         lambda: not files_stored.is_set(),
     )
-    assert isinstance(stepper, PipelineStage)
+    assert isinstance(stepper, PipelineStage), "an engine's stage must derive from PipelineStage"
     messages.stage = stepper
     memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))

@@ -108,6 +108,8 @@ class Engine(Protocol):
     ) -> EngineStage:
         """Load the layers of a seat, and its draft model, MTP head or vision encoder if it has one.
 
+        The result must derive from `pipeline.stage.PipelineStage`.
+
         Args:
             load: the seat, which is one of a valid placement.
             progress: called with loaded bytes, total bytes and bytes of the next layer.

@@ -128,7 +128,6 @@ class MicroBatches:
             forward pass reads the weights once for all its sequences.
         prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
         guesses: whether to use speculative decoding. The KV caches must be able to drop their last tokens.
-        draft: returns draft tokens for a session, given all of its tokens, if `decode` is given none.
         spare_tokens: returns how many tokens of the KV pool all padding together may take.
         rolls_back: the stages can drop only the draft tokens of their latest speculative step, so only one may be in flight.
     """
@@ -139,7 +138,6 @@ class MicroBatches:
         *,
         prompts_at_once: int,
         guesses: bool = False,
-        draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
         spare_tokens: Callable[[], int] = lambda: sys.maxsize,
         rolls_back: bool = False,
     ) -> None:
@@ -152,7 +150,7 @@ class MicroBatches:
         self._prompts: list[_Prompt] = []
         """The first `prompts_at_once` take turns."""
         self._prompts_at_once = prompts_at_once
-        self._speculates, self._draft = guesses, draft
+        self._speculates = guesses
         self._operations: list[CacheOperation] = []
         """Those that no step has carried to the stages yet."""
         self._cache_numbers = itertools.count(1)
@@ -328,10 +326,7 @@ class MicroBatches:
         if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
             draft = self._look_up(lookup)  # only for one row: in a larger batch, each draft token slows the step
             chosen.rows[0].is_looked_up = bool(draft)
-            draft = draft or drafted
-            if not draft and self._draft and self.count == 1:
-                draft = self._draft(chosen.rows[0].session, lookup.tokens)
-            draft = draft[: most_tokens - 1]
+            draft = (draft or drafted)[: most_tokens - 1]
             chosen.rows[0].draft_tokens = len(draft)
         rows = tuple((row.session, row.position, 1 + len(draft)) for row in chosen.rows)
         tokens = [(row.token, *draft) for row in chosen.rows if row.token is not None]

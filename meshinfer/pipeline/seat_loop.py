@@ -4,7 +4,7 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`pipeline.stage`). The first one also carries out the actions of `pipeline.scheduler`, and the
+Every seat runs its layers (`pipeline.stage`). The first one also carries out the scheduler's actions (`pipeline.turns`), and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
@@ -27,7 +27,6 @@ from typing import Any
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array
-from meshinfer.pipeline.actions import AwaitMessage, EncodeImage, PrefillDraft, ProposeDraft, RunStep
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.counters import RunnerCounters
@@ -41,6 +40,7 @@ from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.neighbours import Neighbours
 from meshinfer.pipeline.scheduler import Scheduler, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.turns import reply_with_layout, submit_ahead, take_turn
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.codec import decode, encode
@@ -177,7 +177,7 @@ class SeatLoop:
         return Scheduler(self._load, self._stepper, ImageEncoding(self._stepper, self._progress.encoding), self._now)
 
     @property
-    def first_stage(self) -> Scheduler | None:
+    def scheduler(self) -> Scheduler | None:
         """The scheduler, on the first seat."""
         return self._scheduler
 
@@ -210,7 +210,7 @@ class SeatLoop:
                 self._handle(mail)
                 handled += 1
             if scheduler is not None and scheduler.has_work:
-                self._act(scheduler)
+                take_turn(scheduler, self._stepper, self._run_step, self._wait, self._now)
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:  # from this seat's own step; `_receive` handles errors in others' frames
@@ -218,26 +218,6 @@ class SeatLoop:
             # Its record of some session must be wrong: drop all of them, so that resumed sessions start from nothing.
             self._stepper.clear()
         self._refresh()
-
-    def _act(self, scheduler: Scheduler) -> None:
-        match scheduler.next_action():
-            case RunStep() as step:
-                self._run_step(scheduler, step)
-            case ProposeDraft(session, record, token_ids):
-                self._run_step(
-                    scheduler, scheduler.drafted(session, scheduler.drafts.guess(session, record, token_ids))
-                )
-            case PrefillDraft(session, token_ids):
-                scheduler.drafts.read(session, token_ids)
-            case EncodeImage() as image:
-                scheduler.encoded(image, scheduler.images.encode_until(image.session, image.until, self._now))
-            case AwaitMessage() as wait:
-                if mail := self._next_mail(wait.seconds):
-                    self._handle(mail)
-                else:
-                    scheduler.timed_out(wait)
-            case None:
-                pass
 
     def _write_while_idle(self) -> float:
         """Let the writer catch up by a block. Returns how long to wait for a message."""
@@ -249,6 +229,13 @@ class SeatLoop:
         return WRITER_POLL_SECONDS if writer.is_writing else IDLE_SECONDS
 
     # --- incoming messages ----------------------------------------------------------------------
+
+    def _wait(self, timeout_seconds: float) -> bool:
+        """Handle one message. False if none came."""
+        mail = self._next_mail(timeout_seconds)
+        if mail is not None:
+            self._handle(mail)
+        return mail is not None
 
     def _next_mail(self, timeout_seconds: float) -> Mail | None:
         mail = self._mailbox.take(0)
@@ -362,8 +349,7 @@ class SeatLoop:
             elif isinstance(record, OpenSession):
                 self._scheduler.open(record, channel)
             else:
-                send_record(channel, self._scheduler.images.layout(record))
-                self._scheduler.was_busy()
+                reply_with_layout(self._scheduler, record, channel)
         elif isinstance(record, ImageFile):
             if self._scheduler is not None:
                 self._scheduler.images.arrived(record, channel)
@@ -399,10 +385,8 @@ class SeatLoop:
 
     # --- steps ----------------------------------------------------------------------------------
 
-    def _run_step(self, scheduler: Scheduler, action: RunStep) -> None:
+    def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
         """Run a step of this seat's own scheduler."""
-        step, control = action.step, action.control
-        tokens = self._stepper.token_array(action.token_ids) if action.token_ids else None
         self._count_sessions()  # in a tensor group, the step waits for other ranks, which may have stopped
         self._begin_step(control)
         if self._is_alone:
@@ -413,12 +397,6 @@ class SeatLoop:
                 self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors)
             )
             self._compute(step, control, tokens, (), encoded, tensors)
-        scheduler.sent()
-
-    def _run_ahead(self, scheduler: Scheduler, control: StepControl, tokens: Array) -> None:
-        """Submit the decode step after `control`, whose `tokens` are being sampled."""
-        if scheduler.may_run_ahead(control) and self._stepper.run_ahead(control, tokens):
-            scheduler.ran_ahead(control)
 
     def _begin_step(self, control: StepControl) -> None:
         progress = self._progress
@@ -489,7 +467,11 @@ class SeatLoop:
             if self._watch:
                 self._watch.check(self._stepper.to_tensors([outputs]), lambda: self._stepper.to_tensors(carried))
 
-        run_ahead = partial(self._run_ahead, self._scheduler, control) if self._scheduler and self._is_alone else None
+        run_ahead = (
+            partial(submit_ahead, self._scheduler, self._stepper, control)
+            if self._scheduler and self._is_alone
+            else None
+        )
         answer = last_stage.finish_step(
             control, [] if tokens is None else tokens.tolist(), outputs, run_ahead, check_logits
         )

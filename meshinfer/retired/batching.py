@@ -11,6 +11,7 @@ from mlx_lm.models.cache import KVCache, RotatingKVCache
 
 from meshinfer.pipeline.batching import CacheHandle, Forward, MicroBatches
 from meshinfer.retired.cache_handles import CacheLog, HandleRow, LoggingHandle
+from meshinfer.retired.pipeline import with_draft
 
 
 class RotatingMicroBatches(MicroBatches):
@@ -25,7 +26,7 @@ class RotatingMicroBatches(MicroBatches):
         guesses: bool = False,
         draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
     ) -> None:
-        super().__init__(micro_batches, prompts_at_once=prompts_at_once, guesses=guesses, draft=draft)
+        with_draft(self, micro_batches, prompts_at_once=prompts_at_once, guesses=guesses, draft=draft)
         self._chunk_tokens = chunk_tokens
 
     def set_aside(self) -> LoggingHandle:

@@ -1,11 +1,14 @@
-"""Methods of `MicroBatches` and `EngineStage` that the pipeline has replaced."""
+"""Members from when the scheduler and its micro-batches called the engine themselves."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from meshinfer.pipeline.batching import MicroBatches
+from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.testing.first_stage import FirstStage
 
 open_channel = PipelineStage.open_channel
 
@@ -14,3 +17,30 @@ def run_ahead(self: MicroBatches, cache: int, submit: Callable[[], bool]) -> Non
     """Call `submit` for the next forward pass on `cache`, unless a prompt or draft tokens are likely to change it."""
     if self.may_run_ahead(cache) and submit():
         self.ran_ahead(cache)
+
+
+def with_draft(
+    self: MicroBatches,
+    micro_batches: int,
+    *,
+    draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
+    **named: Any,
+) -> None:
+    """The constructor with `draft`, which returns draft tokens for a session, given all of its tokens."""
+    MicroBatches.__init__(self, micro_batches, **named)
+
+    def decode(sessions: tuple[int, ...], most_tokens: int = sys.maxsize) -> Forward:
+        drafted = draft(*only) if draft and self.needs_draft() and (only := self.only) else ()
+        return MicroBatches.decode(self, sessions, most_tokens, drafted)
+
+    if draft:
+        vars(self)["decode"] = decode
+
+
+@property
+def first_stage(self: Any) -> FirstStage | None:
+    """The scheduler of a `SeatLoop`, with the methods that act."""
+    if (scheduler := self.scheduler) is not None:
+        scheduler.__class__ = FirstStage
+        vars(scheduler).update(_run_step=self._run_step, _wait=self._wait)
+    return scheduler

@@ -339,11 +339,9 @@ class Cluster:
             with_route=mesh.with_route,
             was_away=mesh.was_away,
             block_store=self.fabric.block_stores[transport.node_id],
+            save_setting=lambda _field, on: self._cache_switches.update({home: bool(on)}),
         )
-        serving = Serving.of(this_node)
-        assert serving.cache is not None
-        serving.cache.save_switch = lambda on: self._cache_switches.update({home: on})
-        return serving
+        return Serving.of(this_node)
 
 
 def with_mesh(this_node: ThisNode, **methods: Callable[..., object]) -> ThisNode:

@@ -271,7 +271,7 @@ class FakeRunner:
     @property
     def sessions(self) -> dict[SessionId, str]:
         """On the first stage: running and waiting sessions, each with the fingerprint of its origin."""
-        scheduler = self._loop.first_stage if self._loop else None
+        scheduler = self._loop.scheduler if self._loop else None
         return {each.record.session_id: each.channel.peer for each in scheduler.sessions} if scheduler else {}
 
     @property

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.engine.interface import Array
-from meshinfer.pipeline.actions import AwaitMessage, EncodeImage, PrefillDraft, ProposeDraft, RunStep
-from meshinfer.pipeline.channel import Channel, send_record
+from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.image_encoding import ImageEncoding
 from meshinfer.pipeline.scheduler import Scheduler
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.turns import reply_with_layout, submit_ahead, take_turn
 from meshinfer.wire.records import AskLayout
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
@@ -45,30 +45,10 @@ class FirstStage(Scheduler):
 
     def turn(self) -> None:
         """Carry out the next action. Raises PipelineBroken if no session can continue."""
-        match self.next_action():
-            case RunStep() as step:
-                self._run(step)
-            case ProposeDraft(session, record, token_ids):
-                self._run(self.drafted(session, self.drafts.guess(session, record, token_ids)))
-            case PrefillDraft(session, token_ids):
-                self.drafts.read(session, token_ids)
-            case EncodeImage() as image:
-                self.encoded(image, self.images.encode_until(image.session, image.until, self._now))
-            case AwaitMessage() as wait:
-                if not self._wait(wait.seconds):
-                    self.timed_out(wait)
-            case None:
-                pass
+        take_turn(self, self._stepper, self._run_step, self._wait, self._now)
 
     def send_layout(self, ask: AskLayout, channel: Channel) -> None:
-        send_record(channel, self.images.layout(ask))
-        self.was_busy()
+        reply_with_layout(self, ask, channel)
 
     def run_ahead(self, control: StepControl, tokens: Array) -> None:
-        """Submit the decode step after `control`, whose `tokens` are being sampled."""
-        if self.may_run_ahead(control) and self._stepper.run_ahead(control, tokens):
-            self.ran_ahead(control)
-
-    def _run(self, step: RunStep) -> None:
-        self._run_step(step.step, step.control, self._stepper.token_array(step.token_ids) if step.token_ids else None)
-        self.sent()
+        submit_ahead(self, self._stepper, control, tokens)

@@ -145,7 +145,7 @@ def test_a_cancelled_session_leaves_no_draft_tokens_in_the_prefix_cache(name: st
     instance = Instance(name, [False, False], rolls_back=True)
     instance.open(LONG)
     instance.work(lambda: len(instance.tokens(LONG)) == 3)
-    scheduler: Any = instance._loops[0].first_stage
+    scheduler: Any = instance._loops[0].scheduler
     assert next(iter(scheduler._pending)).control.has_draft_tokens
     scheduler.cancel(LONG.session_id, instance._origins[0])
     instance.work()
@@ -169,7 +169,7 @@ def test_a_rollback_multiplies_with_no_weight_matrix(monkeypatch: pytest.MonkeyP
     instance = Instance("qwen3_next", [False])
     instance.open(RECORDS[2])
     instance.work(lambda: bool(instance.tokens(RECORDS[2])))
-    stage, scheduler = instance.steppers[0], instance._loops[0].first_stage
+    stage, scheduler = instance.steppers[0], instance._loops[0].scheduler
     operations = scheduler._batches.take_operations()  # type: ignore[union-attr]
     assert [each.kind for each in operations] == ["trim"]
     monkeypatch.delattr(nn.Linear, "__call__")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, cast
 
+import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx import loader
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.pipeline.actions import RunStep
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened
@@ -167,7 +167,7 @@ def test_activations_are_sent_as_the_placement_says(encoding: ActivationEncoding
     loop._work()
     operations = (CacheOperation("new", 1), CacheOperation("merge", 2, (1,)))
     control = StepControl(operations, 2, ((1, 0, 3),))
-    loop._run_step(loop.first_stage, RunStep(1, control, [[5, 6, 7]]))
+    loop._run_step(1, control, mx.array([[5, 6, 7]]))
     sent = following.frames[-1]
     assert [tensor.spec.dtype for tensor in sent.tensors] == ["int32", *types]
     tokens, carried = pipeline.stages[1].accept(control, sent.tensors)

@@ -20,6 +20,9 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.planning.workload import Constraints
 from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.records import OpenSession, Sampling
+from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import CacheOperation
 from tests.models.test_verification import damage, model
 
@@ -256,3 +259,23 @@ def use_batches() -> None:
 @pytest.mark.posix("it imports mlx-lm as programs of the releases did, which fails on Windows")
 def test_batches_choose_their_own_forward_passes() -> None:
     with_engine(use_batches)
+
+
+def test_micro_batches_ask_their_draft_model() -> None:
+    batches = old("pipeline.batching:MicroBatches")(1, prompts_at_once=1, guesses=True, draft=lambda *_: [8, 9])
+    batches.insert(1, [7])
+    batches.regroup()
+    assert batches.decode((1,)).tokens == [(7, 8, 9)]
+
+
+def test_the_first_stage_of_a_loop_takes_turns() -> None:
+    load = LoadSeat(
+        "", "1f" * 8, 1, Placement("m", "d", 2, "pipeline", DIRECT, 64, 1, (Seat("a", 0, 2),)), 0, "", 16, 0
+    )
+    stage = old("testing.exact_engine:ExactStage")(load)
+    loop = old("pipeline.seat_loop:SeatLoop")(load, stage, Mock(), old("pipeline.counters:RunnerCounters")(), Mock())
+    loop.first_stage.open(
+        OpenSession("a" * 32, load.instance_id, 1, (5, 6, 7), 0, 2, (), Sampling(seed=0)), Mock(peer="origin")
+    )
+    loop.first_stage.turn()
+    assert stage.sessions.positions() == {1: 2}

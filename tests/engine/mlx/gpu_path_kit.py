@@ -136,7 +136,7 @@ class Instance:
         with self._at(0):
             while not until():
                 self._loops[0]._work()
-                if not cast("Any", self._loops[0].first_stage).has_work:
+                if not cast("Any", self._loops[0].scheduler).has_work:
                     return
 
     def run(self, *records: OpenSession) -> list[list[int]]:
