@@ -109,12 +109,15 @@ def test_stages_at_all_cut_points_give_the_logits_of_mlx_vlm(models: Models, nam
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "bits"), [*((name, 0) for name in CONFIGS), *((name, 4) for name in MAIN_TYPES)])
-def test_each_cut_gives_the_same_bits_as_the_whole_model(models: Models, name: str, bits: int):
+def test_each_cut_gives_the_same_bits_as_the_whole_model(
+    models: Models, name: str, bits: int, monkeypatch: pytest.MonkeyPatch
+):
+    # A last bit can change the rounding of a cached key to 4 bits, and with it any number of later tokens.
+    monkeypatch.setattr("mlx_vlm.models.deepseek_v41.fakequant.DISABLE", True)
     directory = models(name, bits=bits)
     (stage,) = stages_of(directory, ())
     whole = logits_of([stage], LONG)
-    is_off = mx.abs(whole - expected_logits(directory, LONG)).max(axis=-1) > (CLOSE if bits else 1e-4)
-    assert float(is_off.mean()) <= (0.05 if name == "deepseek_v41" else 0)  # a last bit can change one of its roundings
+    assert difference(whole, expected_logits(directory, LONG)) <= (CLOSE if bits else 1e-4)
     assert stage.structure.cut_points
     for cut in stage.structure.cut_points:
         assert difference(logits_of(stages_of(directory, [cut]), LONG), whole) == 0, cut
