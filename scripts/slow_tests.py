@@ -46,8 +46,8 @@ def _under_wine(patterns: str) -> list[str]:
     paths = [
         path.relative_to(ROOT).as_posix() for each in patterns.split() for path in sorted(ROOT.glob(f"tests/{each}"))
     ]
-    # On Windows a test's timeout ends its process; xdist then starts another.
-    return ["scripts/test-windows", "-n1", "-m", "windows or not slow", *paths]
+    # On Windows a test's timeout ends its process; xdist then starts another. Three agents need minutes to start.
+    return ["scripts/test-windows", "-n1", "--timeout=1200", "-m", "windows or not slow", *paths]
 
 
 def passed_parts(record: Path) -> set[str]:

@@ -164,6 +164,7 @@ def test_three_protocols_get_structured_output_with_an_8_bit_cache(mesh: LocalMe
 
 
 def test_a_split_model_sees_an_image_in_three_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
+    pytest.importorskip("mlx_vlm")
     model = add(mesh, write_model(tmp_path / "seeing", "qwen3_5"))
     split(mesh, model, {"alpha": 2, "beta": 4})
     red, blue = (question_about(picture("circle", colour), "What is it?") for colour in ("red", "blue"))
