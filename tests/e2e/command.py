@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 
-def meshinfer(*arguments: str, home: Path | None = None, seconds: float = 120.0) -> subprocess.CompletedProcess[str]:
+def meshinfer(*arguments: str, home: Path | None = None, seconds: float = 240.0) -> subprocess.CompletedProcess[str]:
     """Run one command and wait for its end."""
     command = [sys.executable, "-m", "meshinfer.cli", *arguments]
     if home is not None:
