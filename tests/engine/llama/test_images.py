@@ -30,6 +30,7 @@ from tests.engine.llama.test_blocks import Stages, slow, text_of
 from tests.engine.llama.tiny_projectors import FAMILIES, write_vision_model
 
 BEFORE, BETWEEN, AFTER, FURTHER = text_of(1, 7), text_of(2, 3), text_of(3, 5), text_of(4, 3)
+NEEDS_MTMD = pytest.mark.not_wine("the cross-compiled llama.cpp has no mtmd")
 
 
 def noise(seed: int, width: int, height: int) -> Image:
@@ -136,6 +137,7 @@ def assert_close(found: Any, expected: Any) -> None:
 
 
 @pytest.mark.parametrize("family", [name if name == "qwen35" else slow(name) for name in FAMILIES])
+@NEEDS_MTMD
 def test_stages_give_the_logits_of_mtmd_split_or_not(family: str, tmp_path: Path):
     write_vision_model(family, tmp_path)
     whole, split = stages_of(tmp_path), stages_of(tmp_path, all_cuts(tmp_path))
@@ -165,6 +167,7 @@ def test_other_architectures_take_features_at_every_cut(recipe: str, tmp_path: P
     assert not np.array_equal(found[2], found[0])
 
 
+@NEEDS_MTMD
 def test_a_cache_with_mrope_is_cut_and_continued_within_an_image(tmp_path: Path):
     stages = stages_of(write_vision_model("qwen3vl", tmp_path), (3,))
     prompt = Prompt.of(stages)
@@ -188,6 +191,7 @@ def test_blocks_with_images_are_restored_under_other_cuts(family: str, tmp_path:
     assert_close(prompt.logits(split), prompt.logits(whole))
 
 
+@NEEDS_MTMD
 def test_sessions_with_and_without_images_decode_in_one_batch(tmp_path: Path):
     stages = stages_of(write_vision_model("qwen3vl", tmp_path), (3,))
     prompt, text_only = Prompt.of(stages), Stages(tmp_path, (), "f32")
@@ -221,6 +225,7 @@ def test_a_step_with_a_part_of_a_bidirectional_run_is_refused(tmp_path: Path):
         prompt.logits(stages, ends=[prompt.images[0].start + 5])
 
 
+@NEEDS_MTMD
 def test_the_encoder_pauses_after_each_layer_and_can_be_stopped_there(tmp_path: Path):
     encoder = stages_of(write_vision_model("qwen35", tmp_path)).stages[0].vision
     assert encoder
@@ -237,6 +242,7 @@ def test_the_encoder_pauses_after_each_layer_and_can_be_stopped_there(tmp_path: 
             encoded(encoder, wrong)
 
 
+@NEEDS_MTMD
 def test_a_projector_that_has_not_arrived_is_not_loaded(tmp_path: Path):
     encoder = stages_of(write_vision_model("idefics3", tmp_path)).stages[0].vision
     StoredRanges({"model.gguf": [(0, 2**40)]}).write(tmp_path, tmp_path / "new")
@@ -246,6 +252,7 @@ def test_a_projector_that_has_not_arrived_is_not_loaded(tmp_path: Path):
 
 
 @pytest.mark.parametrize("family", [name if name == "gemma4" else slow(name) for name in FAMILIES])
+@NEEDS_MTMD
 def test_the_card_predicts_the_tokens_and_bounds_them(family: str, tmp_path: Path):
     card, _ = describe(write_vision_model(family, tmp_path), ModelId("tiny/model"))
     encoder = stages_of(tmp_path).stages[0].vision
