@@ -209,6 +209,33 @@ class Snapshot(Protocol):
         ...
 
 
+class LayerPrefill(Protocol):
+    """The prefill of one sequence on some of a stage's layers, with the weights that the stage has loaded.
+
+    The stage may run other steps between any two calls. After an error, only `close` is called, and the stage stays usable.
+    """
+
+    def restore(self, blocks: Iterable[KvBlock]) -> None:
+        """Begin with a chain of blocks of these layers. Raises as `EngineStage.import_blocks` does."""
+        ...
+
+    def prefill(self, token_ids: Sequence[int], activations: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        """Compute the next chunk. Activations are exact; layer 0 takes none, and the model's last layer returns none.
+
+        Raises:
+            ProtocolError: the activations do not match. The caller has checked the token ids.
+        """
+        ...
+
+    def export_block(self, end: int, *, with_state: bool) -> Sequence[bytes | memoryview] | None:
+        """As `EngineStage.export_block`, for these layers."""
+        ...
+
+    def close(self) -> None:
+        """Free its memory."""
+        ...
+
+
 class EngineStage(Protocol):
     """A loaded range of layers, with a KV cache for each running session.
 
@@ -360,6 +387,17 @@ class EngineStage(Protocol):
             OutOfMemory: or MemoryError. The stage stays usable.
         """
         raise NotImplementedError
+
+    def prefill_layers(self, layers: range, tokens: int) -> LayerPrefill:
+        """Begin a sequence of up to `tokens` on some of this stage's layers. Its KV cache is part of the stage's KV pool.
+
+        There is one at a time, and it is closed before `resize`. It needs a `block_format`, and no tensor group.
+
+        Raises:
+            MeshinferError: the model cannot be cut there, or memory is short.
+        """
+        del layers, tokens
+        raise BadInput("this engine cannot prefill a part of its layers")
 
     def batches(self) -> Mapping[int, int]:
         """For each session in a padded batch, the number of that batch."""
