@@ -76,7 +76,7 @@ def test_the_speed_of_both_engines_is_measured(running: RunningAgent):
 
 
 def test_chat_answers_and_the_model_stays_loaded(running: RunningAgent):
-    asked = ["chat", MODEL, "What is the capital of France?", "--temperature", "0", "--json", "--api", running.url]
+    asked = ["chat", MODEL, "In which city is the Eiffel Tower?", "--temperature", "0", "--json", "--api", running.url]
 
     answer = json.loads(meshinfer(*asked).stdout)
 
@@ -293,7 +293,7 @@ def test_second_node_joins_with_the_code_and_answers(tmp_path: Path, model_store
                 names = {node["name"] for node in nodes.values()}
             assert names == {"anna", "ben"}
 
-            question = ["chat", MODEL, "What is the capital of France?", "--temperature", "0", "--api", second.url]
+            question = ["chat", MODEL, "In which city is the Eiffel Tower?", "--temperature", "0", "--api", second.url]
             answer = meshinfer(*question)
             assert answer.returncode == 0, answer.stderr
             assert "Paris" in answer.stdout
