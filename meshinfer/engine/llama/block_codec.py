@@ -13,6 +13,7 @@ never read, so they are left out and come back as zeros. DeepSeek V4 saves its c
 
 from __future__ import annotations
 
+import copy
 import logging
 import struct
 import sys
@@ -75,6 +76,12 @@ class BlockCodec:
             log.info("the KV cache of %s models cannot be stored on disk", layers.header.architecture)
             return None
         return cls(context, layout)
+
+    def of_layers(self, layers: range) -> Self:
+        """The codec for blocks of only these layers. The others come back as zeros."""
+        part = copy.copy(self)
+        part._places = {layer: self._places[layer] for layer in layers}  # noqa: SLF001 - a copy of this codec
+        return part
 
     def _positions(self, kind: MemoryKind, end: int, *, with_state: bool) -> range:
         """The positions of a block's cells in a section. A window has at least one: llama.cpp reads the length from it."""

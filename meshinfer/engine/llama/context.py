@@ -9,7 +9,8 @@ from __future__ import annotations
 import ctypes
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Self
@@ -20,6 +21,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.describe import card_of
+from meshinfer.engine.llama.graph_window import GraphWindow
 from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange, Logits, RangeContext
 from meshinfer.engine.llama.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.library import lc, logged_lines
@@ -94,6 +96,8 @@ class Context:
         self._scratch_id = size.sequences if self.traits.has_state else MOST_SEQUENCES
         self._pointer: Any = self._range.context
         self._memory: Any = lc.llama_get_memory(self._pointer)
+        self.most_tokens: int = lc.llama_n_ubatch(self._pointer)
+        self.use_window = self._range.use_window
         self._thread_count = 0
         self.buffer_bytes = _buffer_bytes(lines[first:])
         """KV cache, states, compute buffers and outputs, on all devices."""
@@ -112,14 +116,25 @@ class Context:
         images: ImageBatch | None = None,
     ) -> Array:
         """As `RangeContext.run`."""
+        with self._step(tokens.size):
+            return self._range.run(seq_ids, positions, tokens, hidden, logits, images)
+
+    def run_window(
+        self, window: GraphWindow, seq_id: int, position: int, ids: list[int], hidden: Array | None
+    ) -> Array:
+        """As `RangeContext.run_window`."""
+        with self._step(self.most_tokens):  # never timed as a decode step
+            return self._range.run_window(window, seq_id, position, ids, hidden)
+
+    @contextmanager
+    def _step(self, tokens: int) -> Generator[None]:
         threads, began = _threads(), time.monotonic()
-        if (count := threads.begin_step(tokens.size)) != self._thread_count:
+        if (count := threads.begin_step(tokens)) != self._thread_count:
             lc.llama_set_n_threads(self._pointer, count, count)
             self._thread_count = count
-        results = self._range.run(seq_ids, positions, tokens, hidden, logits, images)
+        yield
         now = time.monotonic()
         threads.end_step(now - began, now)
-        return results
 
     def length(self, seq_id: int) -> int:
         return lc.llama_memory_seq_pos_max(self._memory, seq_id) + 1

@@ -212,7 +212,7 @@ class GraphCut:
             if prod(shape := tuple(_at(entry).ne)) != tokens * stream.width:
                 raise _unexpected(stream)
             if entry != features:  # see `feed_entry`
-                _make_copy_of(entry, self._leaf(graph, self._inputs[stream], ggml.F32, shape))
+                make_copy_of(entry, self._leaf(graph, self._inputs[stream], ggml.F32, shape))
         if layers.embedding is not None:
             _at(lookup).src[0] = self._leaf(graph, self._embedding, layers.embedding.type, layers.embedding.shape[::-1])
             _at(lookup).src[1] = self._leaf(graph, self._tokens, ggml.I32, (tokens,))
@@ -255,7 +255,7 @@ def _unexpected(stream: CarriedStream) -> MeshinferError:
     )
 
 
-def _make_copy_of(tensor: int, source: int) -> None:
+def make_copy_of(tensor: int, source: int) -> None:
     node = _at(tensor)
     node.op, node.view_src, node.view_offs = _CONT, 0, 0
     node.op_params[:] = [0] * len(node.op_params)
@@ -265,16 +265,21 @@ def _make_copy_of(tensor: int, source: int) -> None:
 
 
 def _drop_readers(graph: Graph, absent: frozenset[int]) -> None:
-    """Turn all nodes that depend on these tensors into empty ones.
-
-    They stay in the graph, because llama.cpp turns off flash attention for all layers if that of one has no device.
-    """
+    """Drop all nodes that depend on these tensors."""
     dropped = set(absent)
     mask = np.zeros(len(graph.rows), np.bool_)
     for row, sources in enumerate(graph.rows["src"].tolist()):
         if not dropped.isdisjoint(sources):
             dropped.add(graph.first + row * TENSOR_STRIDE)
             mask[row] = True
+    drop_nodes(graph, mask)
+
+
+def drop_nodes(graph: Graph, mask: NDArray[np.bool_]) -> None:
+    """Turn these rows into empty nodes.
+
+    They stay in the graph, because llama.cpp turns off flash attention for all layers if that of one has no device.
+    """
     for column in ("op", "src", "view_src", "ne"):
         graph.rows[column][mask] = 0
 

@@ -1,6 +1,6 @@
 """Loads layers `[start, end)` of a stored GGUF model into llama.cpp, and runs batches through them.
 
-The graphs of a whole model stay as they are. Any other range is a slice (`engine.llama.slices`), which
+A whole model is loaded as it is. Any other range is a slice (`engine.llama.slices`), which
 is read from the stored files (`engine.llama.slice_file`) and connected to its neighbours (`engine.llama.graph_cut`).
 """
 
@@ -24,6 +24,7 @@ from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
 from meshinfer.engine.llama.ggml import memory_at, new_context
 from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook
+from meshinfer.engine.llama.graph_window import GraphWindow
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
@@ -271,7 +272,8 @@ class RangeContext:
     """
 
     def __init__(self, layers: LayerRange, parameters: Any, *, takes_images: bool = False) -> None:
-        self._layers, self._cut, self._rope, self._hook = layers, None, None, None
+        self._layers, self._cut, self._rope = layers, None, None
+        self._window: GraphWindow | None = None
         self._takes_images = takes_images
         # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
         # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
@@ -282,14 +284,12 @@ class RangeContext:
                 self._cut = GraphCut(layers.slice, layers.embedding, layers.absent, parameters.n_ubatch, resources)
             if takes_images and uses_mrope(layers.model):
                 self._rope = RopeInput(parameters.n_ubatch, resources)
-            if self._cut or self._rope:
-                self._hook = GraphHook(self._change, resources)
-                self._hook.install(parameters)
+            self._hook = GraphHook(self._change, resources)
+            self._hook.install(parameters)
             if not layers.is_last:
                 parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
             self.context = new_context(layers.model, parameters, resources)
-            if self._hook:
-                self._hook.check()
+            self._hook.check()
             if not (self._computes_logits or layers.slice.has_trailer):
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
@@ -312,6 +312,46 @@ class RangeContext:
             self._cut.cut(graph)
         if self._rope:
             self._rope.connect(graph)
+        if self._window:
+            self._window.narrow(graph, self._batch.size)
+
+    def use_window(self, window: GraphWindow | None) -> None:
+        """Let the next graphs compute only these layers, or all again."""
+        if window is not self._window:
+            self._window = window
+            for is_causal in (False, True):  # a change of this discards the graph that llama.cpp would reuse
+                lc.llama_set_causal_attn(self.context, is_causal)
+
+    def run_window(
+        self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: NDArray[np.float32] | None
+    ) -> NDArray[np.float32]:
+        """Append one batch to a sequence, in the layers of `window`. Hidden states have a row for each token.
+
+        Raises:
+            BadInput: these layers cannot run alone. The sequence is then of no use.
+        """
+        layers, count = self._layers, len(ids)
+        self.use_window(window)
+        if window.has_entry:
+            window.input[:count] = hidden
+        elif self._cut:
+            self._cut.feed(0, ids, hidden)
+        if self._rope:
+            self._rope.feed(list(rope_positions((), position, count)))
+        ends_slice = not (window.has_exit or layers.is_last)
+        self._batch.clear()
+        self._batch.add(
+            sequence,
+            position,
+            ids if layers.slice.has_vocabulary else [0] * count,
+            count * (ends_slice and self._computes_logits),
+        )
+        self._compute(self._batch.fields)
+        outputs = np.empty((count, window.output_width), np.float32)
+        window.finish(outputs)
+        if ends_slice:
+            self._read(0, outputs)
+        return outputs
 
     def run(
         self,
@@ -340,6 +380,7 @@ class RangeContext:
             CacheFull: some rows may have been appended.
         """
         layers, (rows, length) = self._layers, tokens.shape
+        self.use_window(None)
         ids: list[list[int]] = tokens.tolist()
         parts = self._image_parts(images, positions, ids) if images else []
         if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
@@ -439,11 +480,10 @@ class RangeContext:
             raise failure(f"llama.cpp failed to compute a batch of {size} tokens", decode_error(code))
         lc.llama_synchronize(self.context)
         check_results()
-        if self._hook:
-            self._hook.check()
+        self._hook.check()
         if self._rope:
             self._rope.check()
-        if self._cut:
+        if self._cut and not (self._window and self._window.has_exit):
             self._cut.finish(size)
 
     def _read(self, first: int, rows: NDArray[np.float32]) -> None:

@@ -28,6 +28,7 @@ from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.block_codec import BlockCodec
 from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context, ContextSize
 from meshinfer.engine.llama.draft_model import LlamaDraftModel
+from meshinfer.engine.llama.layer_prefill import LlamaLayerPrefill
 from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
@@ -362,6 +363,11 @@ class LlamaStage(PipelineStage):
         if self._codec is None or cache is None or not 0 < end <= length == cache.length:
             return None
         return None if with_state and end < length else self._codec.export_block(cache, end, with_state=with_state)
+
+    def prefill_layers(self, layers: range, tokens: int) -> LlamaLayerPrefill:
+        del tokens  # the prefix cache gives up cells as they are needed
+        assert self._codec is not None
+        return LlamaLayerPrefill(self._table, self._codec, layers)
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> KvSequence:
         if self._codec is None:

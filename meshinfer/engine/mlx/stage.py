@@ -22,8 +22,9 @@ with `state_arrays`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext
+import copy
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import mlx.core as mx
@@ -70,21 +71,26 @@ class Stage:
     def __init__(self, model: nn.Module, start: int, end: int, structure: Structure | None = None) -> None:
         self.structure = structure or Structure.probe(model)
         self.structure.check_range(start, end)
-        self.model, self.start, self.end = model, start, end
+        self.model = model
         self.kv_format: KvFormat = "f32"
         """How its steps store keys and values. Caches that were filled in another format cannot be used any more."""
-        self._own_indices = sorted({i for wiring in self.structure.layers[start:end] for i in wiring.cache_indices})
-        self._step = _Step()
         self._early_counts: tuple[int, ...] = _SUBMITTED_AFTER
         """Those for which layers have yet to be prepared."""
-        self._classes: list[tuple[nn.Module, type[nn.Module]]] = []
-        """The layers that got another `__call__`, with their original classes."""
-        layers = layers_of(model)
-        if any(is_overridden(layer) for layer in layers):
+        if any(is_overridden(layer) for layer in layers_of(model)):
             raise NotSplittable("this model is a stage already", expected="a freshly loaded model")
         self.recurrences = Recurrences.probe(model)
         """None if its recurrent states cannot be rolled back. All layers are probed, so that all stages agree."""
-        cache = make_prompt_cache(model)
+        self._original_classes = [type(layer) for layer in layers_of(model)]
+        self._take_layers(start, end)
+        self._images = ImageHooks(model, start, end)
+        self._attributes = _speed_up_lookups(model)
+
+    def _take_layers(self, start: int, end: int) -> None:
+        self.start, self.end, self._step = start, end, _Step()
+        self._own_indices = sorted({i for wiring in self.structure.layers[start:end] for i in wiring.cache_indices})
+        self._classes: list[tuple[nn.Module, type[nn.Module]]] = []
+        """The layers that got another `__call__`, with their original classes."""
+        layers, cache = layers_of(self.model), make_prompt_cache(self.model)
         for index, layer in enumerate(layers):
             if start <= index < end and any(_states(cache[at]) for at in self.structure.layers[index].cache_indices):
                 self._classes.append((layer, override_call(layer, self._storing_states(index, type(layer).__call__))))
@@ -92,8 +98,20 @@ class Stage:
                 self._classes.append((layer, override_call(layer, self._pass_through(index))))
             elif (index == start and not self.is_first) or (index == end - 1 and not self.is_last):
                 self._classes.append((layer, override_call(layer, self._boundary(index, type(layer).__call__))))
-        self._images = ImageHooks(model, start, end)
-        self._attributes = _speed_up_lookups(model)
+        self._layer_classes = [type(layer) for layer in layers]
+
+    def part(self, start: int, end: int) -> Stage:
+        """A stage of some of these layers, with the same weights. It can be called only while it is `applied`, without images."""
+        self.structure.check_range(start, end)
+        assert self.start <= start < end <= self.end
+        part = copy.copy(self)
+        with _with_classes(self.model, self._original_classes):
+            part._take_layers(start, end)  # noqa: SLF001 - a copy of this stage
+        return part
+
+    def applied(self) -> AbstractContextManager[None]:
+        """A context in which the model runs as this `part`."""
+        return _with_classes(self.model, self._layer_classes)
 
     def release(self) -> None:
         """Restore the model. The stage cannot be used afterwards."""
@@ -309,6 +327,18 @@ class _Step:
         self.advanced = set(advanced)
         """Ids of the caches that the stage's layers advance themselves, and of the shadows that were advanced in this step.
         Layers may share a shadow, and it advances only once."""
+
+
+@contextmanager
+def _with_classes(model: nn.Module, classes: Sequence[type[nn.Module]]) -> Generator[None]:
+    before = [(layer, type(layer)) for layer in layers_of(model)]
+    for (layer, _), each in zip(before, classes, strict=True):
+        layer.__class__ = each
+    try:
+        yield
+    finally:
+        for layer, each in before:
+            layer.__class__ = each
 
 
 def _speed_up_lookups(model: nn.Module) -> list[tuple[nn.Module, str]]:

@@ -45,6 +45,7 @@ from meshinfer.engine.mlx.kv_export import (
     lazily_filled,
 )
 from meshinfer.engine.mlx.kv_format import narrow
+from meshinfer.engine.mlx.layer_prefill import MlxLayerPrefill
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory, reporting_out_of_memory
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
@@ -241,6 +242,10 @@ class Stepper(PipelineStage):
             import_chain(self.stage, entry, blocks, self._layout)
         mx.clear_cache()
         return entry
+
+    def prefill_layers(self, layers: range, tokens: int) -> MlxLayerPrefill:
+        self.sessions.evict_to_fit(further_bytes=self.sessions.cache_bytes(tokens))
+        return MlxLayerPrefill(self, layers)
 
     def batches(self) -> dict[int, int]:
         return self.caches.caches_by_session()

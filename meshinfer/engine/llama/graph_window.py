@@ -1,0 +1,110 @@
+"""Narrows the graphs of a loaded model to some of its layers, for a shared prefill (`engine.interface.LayerPrefill`).
+
+    earlier layers ─▶ entry ─▶ the window's layers ─▶ exit ─▶ later layers, LM head
+       (dropped)        ▲                              │          (dropped)
+          hidden states ┘                              └▶ hidden states
+
+The window uses the weights, the KV pool and the compute buffers of the seat's own context. Its ends are the nodes that llama.cpp
+names as the outputs of layers. An end that is also the slice's stays as `engine.llama.graph_cut` has made it.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+from math import prod
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.ggml import TENSOR_STRIDE, GgmlTensor
+from meshinfer.engine.llama.graph_cut import Graph, drop_nodes, make_copy_of
+from meshinfer.engine.llama.slices import Slice, slice_of
+from meshinfer.models.formats.gguf import GgufHeader
+
+_LAYER_WEIGHT = re.compile(rb"blk\.(\d+)\.")
+_NONE = ggml.op_number("NONE")
+
+
+class GraphWindow:
+    """The `layers` of the `loaded` slice, for batches of up to `most_tokens`. Raises BadInput if they cannot run alone."""
+
+    def __init__(
+        self, header: GgufHeader, loaded: Slice, layers: range, most_tokens: int, resources: ExitStack
+    ) -> None:
+        wanted = slice_of(header, layers.start, layers.stop)
+        self.has_entry, self.has_exit = layers.start > loaded.start, layers.stop < loaded.end
+        # Such a slice reads its output through llama.cpp, which aborts if that node is dropped.
+        needs_last_layer = not loaded.is_last and loaded.has_vocabulary and not loaded.has_trailer
+        if (self.has_entry and len(wanted.inputs) > 1) or (
+            self.has_exit and (len(wanted.outputs) > 1 or needs_last_layer)
+        ):
+            raise _inseparable()
+        self.input_width, self.output_width = (
+            sum(each.width for each in side) for side in (wanted.inputs, wanted.outputs)
+        )
+        first = loaded.lead_in + layers.start - loaded.start
+        self._places = range(first, first + len(layers))
+        """The layers as llama.cpp numbers them."""
+        self.input = np.zeros((most_tokens, max(1, self.input_width)), np.float32)
+        self._buffer = ggml.host_buffer(self.input.ctypes.data, self.input.nbytes)
+        resources.callback(ggml.free_buffer, self._buffer)
+        self._exit = self._tokens = 0
+        """Of the latest graph. No tokens: it was left whole."""
+
+    def narrow(self, graph: Graph, tokens: int) -> None:
+        """Change a new graph, unless its layers are connected in another way. `finish` reports that."""
+        self._tokens = 0
+        entry = _output_of(graph, self._places.start - 1, tokens * self.input_width) if self.has_entry else graph.first
+        last = graph.end - TENSOR_STRIDE
+        self._exit = _output_of(graph, self._places.stop - 1, tokens * self.output_width) if self.has_exit else last
+        if not 0 < entry < self._exit or (needed := self._needed(graph, entry)) is None:
+            return
+        if self.has_entry:
+            leaf = ggml.new_tensor(graph.context, ggml.F32, *GgmlTensor.from_address(entry).ne)
+            ggml.bind(leaf, self._buffer, self.input.ctypes.data)
+            ggml.add_to_graph(graph.graph, leaf)
+            make_copy_of(entry, leaf)
+        drop_nodes(graph, ~needed & (graph.rows["op"] != _NONE))
+        if self.has_exit:
+            ggml.keep_as_output(self._exit)
+        self._tokens = tokens
+
+    def finish(self, outputs: NDArray[np.float32]) -> None:
+        """Check the batch that has run, which has a row in `outputs` for each token. With an exit, fill them."""
+        if self._tokens != len(outputs):
+            raise _inseparable()
+        if self.has_exit:
+            ggml.read_tensor(self._exit, outputs.ctypes.data, 0, outputs.nbytes)
+
+    def _needed(self, graph: Graph, entry: int) -> NDArray[np.bool_] | None:
+        """The nodes from entry to exit, and their sources. None unless exactly these read the weights of the window's layers."""
+        first, last = ((each - graph.first) // TENSOR_STRIDE for each in (entry, self._exit))
+        needed = [first <= row <= last for row in range(len(graph.rows))]
+        for row, sources in reversed(list(enumerate(graph.rows["src"].tolist()))):
+            for source in () if row == first else filter(None, sources):
+                if graph.first <= source < graph.end:
+                    needed[(source - graph.first) // TENSOR_STRIDE] |= needed[row]
+                elif weight := _LAYER_WEIGHT.match(GgmlTensor.from_address(source).name):
+                    place = int(weight[1])
+                    is_other = (self.has_entry and place < self._places.start) or (
+                        self.has_exit and place >= self._places.stop
+                    )
+                    if needed[row] == is_other:
+                        return None
+        return np.array(needed)
+
+
+def _output_of(graph: Graph, place: int, elements: int) -> int:
+    """The node with a layer's output. 0 if there is none of this size."""
+    found = graph.named(f"l_out-{place}") or graph.named(f"l_last-{place}")
+    if not found:
+        return 0
+    node = GgmlTensor.from_address(found[-1])
+    return found[-1] if (node.type, prod(node.ne)) == (ggml.F32, elements) and ggml.is_contiguous(found[-1]) else 0
+
+
+def _inseparable() -> MeshinferError:
+    return BadInput("llama.cpp cannot run a part of this model's loaded layers")
