@@ -298,6 +298,8 @@ class NodeCard:
     """For each device that is not used because it has failed: what happened, and what to do."""
     model_records: ShortText | None = field(default=None, kw_only=True)
     """A digest of its names of models (`wire.model_records`); empty if it has none. None for earlier releases."""
+    on_battery: bool = field(default=False, kw_only=True)
+    """Its machine is not plugged in, so it takes no work that only adds speed. Up to half a minute old."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

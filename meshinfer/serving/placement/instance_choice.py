@@ -6,6 +6,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import takewhile
 
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.serving.instances import Instance
@@ -52,6 +53,10 @@ class InstanceChoice:
         finally:
             self._requests[instance.instance_id] -= 1
             self._tokens[instance.instance_id] -= tokens
+
+    def requests_at(self, instance_id: InstanceId) -> int:
+        """The number of this node's requests that run or wait at an instance."""
+        return self._requests[instance_id]
 
     def pool_wanted(self, instance: Instance, tokens: int) -> int:
         """The pool with which a session of `tokens` runs beside this node's others, if there is a slot for it."""
@@ -121,13 +126,14 @@ class WarmInstances:
     """
 
     def __init__(self) -> None:
-        self._instances: OrderedDict[int, InstanceId] = OrderedDict()
-        """Keyed by the digest of a prompt prefix, least recently used first."""
+        self._instances: OrderedDict[int, tuple[InstanceId, ...]] = OrderedDict()
+        """Keyed by the digest of a prompt prefix, least recently used first. The latest instance of each is its last."""
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
         """Call this when `instance_id` has prefilled these tokens."""
         for prefix in _prefixes(model_id, token_ids):
-            self._instances[prefix] = instance_id
+            others = (each for each in self._instances.get(prefix, ()) if each != instance_id)
+            self._instances[prefix] = (*others, instance_id)
             self._instances.move_to_end(prefix)
         while len(self._instances) > MOST_BLOCKS:
             self._instances.popitem(last=False)
@@ -138,8 +144,13 @@ class WarmInstances:
         for prefix in _prefixes(model_id, token_ids):
             if prefix not in self._instances:
                 break
-            found = self._instances[prefix]
+            found = self._instances[prefix][-1]
         return found
+
+    def cached_tokens(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> int:
+        """The length of the prefix of these tokens that the instance has computed, or is computing, in whole blocks."""
+        held = (instance_id in self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids))
+        return BLOCK_TOKENS * sum(takewhile(bool, held))
 
 
 def _prefixes(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:

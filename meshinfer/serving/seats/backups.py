@@ -125,7 +125,7 @@ class Backups:
         self._backups: dict[SeatKey, Backup] = {}
         self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
-        self._is_on_battery, self._battery_read_at = False, -math.inf
+        self._battery_read_at = -math.inf
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -133,6 +133,7 @@ class Backups:
             while True:
                 self.announce()
                 await sleep_to_tick(LOOK_SECONDS)
+                await self._announce_battery()
                 await self._follow_view()
                 await self._keep_standbys()
 
@@ -153,6 +154,14 @@ class Backups:
         )
         if reports != self._this_node.own_card().backups:
             self._this_node.announce(backups=reports)
+
+    async def _announce_battery(self) -> None:
+        if trio.current_time() >= self._battery_read_at + BATTERY_SECONDS:
+            self._battery_read_at = trio.current_time()
+            battery: Battery | None = await self._this_node.in_thread(self.read_battery)
+            on_battery = battery is not None and not battery.plugged_in
+            if on_battery != self._this_node.own_card().on_battery:
+                self._this_node.announce(on_battery=on_battery)
 
     async def _give_way(self) -> None:
         """End standbys as soon as the usable memory on this node's card no longer covers them."""
@@ -182,10 +191,7 @@ class Backups:
         if not self._backups or not self._this_node.settings.standby:
             return
         now = trio.current_time()
-        if now >= self._battery_read_at + BATTERY_SECONDS:
-            battery: Battery | None = await self._this_node.in_thread(self.read_battery)
-            self._is_on_battery, self._battery_read_at = battery is not None and not battery.plugged_in, now
-        if self._is_on_battery or self._this_node.is_draining:
+        if self._this_node.own_card().on_battery or self._this_node.is_draining:
             await self._end(list(self._ledger.standbys()), "this node is on battery, or about to leave")
             return
         standbys = self._ledger.standbys()

@@ -236,6 +236,7 @@ class Answering:
             ended = True
         finally:
             channels.end(request.session_id, cancel=not ended)
+        self.warm_instances.remember(request.model_id, (*request.prompt_ids, *token_log.emitted), instance.instance_id)
         if reason == "length" and tokens < attempts.tokens:
             attempts.filled_pool()
             return False
