@@ -63,6 +63,7 @@ def first_card(
         uses_mtp=settings.mtp,
         reads_images=True,
         runs_embedders=True,
+        helps=() if settings.shared_prefill else None,
         load=0.0,
         models=_shown(store.held()),
         versions=announced_versions(store, parts),

@@ -404,7 +404,7 @@ class Settings:
     prefill_chunk_tokens: int = _setting(512, minimum=1)
     """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
     instances_per_model: int = _setting(4, minimum=1)
-    """Maximum number of instances of a model, each on other nodes, that are placed because requests queue. 1: never a second
+    """Maximum number of instances of a model, each on other nodes, that are placed for parallel requests. 1: never a second
     one. Above 1, an embedder may get one on every node."""
     keep_alive_seconds: float = _setting(
         0.0,
@@ -441,6 +441,8 @@ class Settings:
     which is most of the pause when a repair has to load layers elsewhere."""
     standby: bool = field(default=True, kw_only=True)
     """Keep the layers that this node would take over from another loaded, while their memory is idle and it is not on battery."""
+    shared_prefill: bool = field(default=True, kw_only=True)
+    """Let idle nodes compute some layers of long prompts. If off, this node neither helps nor gets help."""
     load_stall_seconds: float = _setting(60.0, minimum=0.001)
     """A runner that makes no progress loading for this long is ended."""
     request_queue_limit: int = _setting(64, minimum=1)

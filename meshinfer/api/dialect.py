@@ -27,6 +27,7 @@ class ExactPrompt:
     token_ids: tuple[int, ...] = ()
     random_tokens: int = 0
     guesses: bool = False
+    uses_mesh: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -284,7 +284,7 @@ class Generation:
                 workload=workload,
                 is_open_ended=not exact_output and (not ask.max_new_tokens or ask.max_new_tokens >= available),
                 deadline_seconds=self._settings.request_deadline_seconds,
-                shares_caches=ask.exact_prompt is None,
+                shares_caches=ask.exact_prompt is None or ask.exact_prompt.uses_mesh,
                 guesses=ask.exact_prompt is None or ask.exact_prompt.guesses,
                 client=self.client,
                 outline=prompt.outline,

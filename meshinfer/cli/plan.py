@@ -79,10 +79,16 @@ def plan(
     draft: DraftOption = None,
     activations: ActivationsOption = None,
     prompt: Annotated[
-        int | None, typer.Option("--prompt", min=1, help="Length of a typical prompt, in tokens.", show_default="256")
+        int | None,
+        typer.Option(
+            "--prompt", min=1, help="Length of a typical prompt, in tokens.", show_default="as in recent requests"
+        ),
     ] = None,
     output: Annotated[
-        int | None, typer.Option("--output", min=1, help="Length of a typical response, in tokens.", show_default="256")
+        int | None,
+        typer.Option(
+            "--output", min=1, help="Length of a typical response, in tokens.", show_default="as in recent requests"
+        ),
     ] = None,
     download_rate: Annotated[
         str | None,
@@ -161,6 +167,7 @@ def plan(
             running,
             download=answer.get("download"),
             home=home,
+            notes=workload_lines(answer, topology),
         )
         out.print(shown, crop=False)
         if slow := remark_lines([each for each in answer.get("remarks", ()) if each["is_slow"]]):
@@ -212,6 +219,7 @@ def previews(
     *,
     download: Any = None,
     home: Path | None = None,
+    notes: Sequence[str] = (),
 ) -> RenderableType:
     """The running instances, the best plan with memory and speed, the other plans, unused nodes, and refusals."""
     plans = [preview for preview in answer if preview["error"] is None]
@@ -236,6 +244,7 @@ def previews(
             parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
         if plans[0].get("prediction"):
             parts.append(Text((embedder_figures if is_embedder(plans[0]) else figures)(plans[0]["prediction"])))
+        parts += (Text(printable(line)) for line in notes)
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
     elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
         parts.append(Text(f"This context is too long. The model fits with --context {fitting}.", style="bold red"))
@@ -353,11 +362,29 @@ def figures(prediction: Any) -> str:
     note = "" if prediction["is_measured"] else "; partly based on assumptions, see --explain"
     together = f", {format_rate(prediction['served_tokens_per_second'])} with {prediction['concurrency']} at once"
     return (
-        f"Predicted: first token after {format_seconds(prediction['ttft_seconds'])} "
-        f"(prompt of {prediction['prompt_tokens']} tokens), "
-        f"{format_rate(prediction['tokens_per_second_alone'])} tokens/s alone"
+        f"Predicted: prefill {format_rate(prediction['prompt_tokens'] / prediction['ttft_seconds'])} tokens/s, "
+        f"first token after {format_seconds(prediction['ttft_seconds'])}; "
+        f"decode {format_rate(prediction['tokens_per_second_alone'])} tokens/s alone"
         f"{together if prediction['concurrency'] > 1 else ''}{note}"
     )
+
+
+def workload_lines(answer: Any, nodes: dict[str, Any]) -> list[str]:
+    """The requests that the chosen plan assumes, and what idle nodes would gain for a long prompt."""
+    chosen = next((each for each in answer["previews"] if each["error"] is None), None)
+    if chosen is None or is_embedder(chosen) or not (prediction := chosen.get("prediction")):
+        return []
+    sources = {
+        "recent": ", like recent requests without their cache hits",
+        "default": "; --prompt and --output change that",
+    }
+    sizes = f"prompts of {prediction['prompt_tokens']} tokens and responses of {prediction['output_tokens']}"
+    lines = [f"Assumed: {sizes}{sources.get(answer.get('workload'), '')}"]
+    if shared := answer.get("shared_prefill"):
+        helpers = ", ".join(name_of(each, nodes) for each in shared["helper_ids"])
+        times = f"{format_seconds(shared['seconds'])} instead of {format_seconds(shared['alone_seconds'])}"
+        lines.append(f"Shared prefill with {helpers}: {shared['prompt_tokens']} tokens in {times}")
+    return lines
 
 
 def embedder_figures(prediction: Any) -> str:

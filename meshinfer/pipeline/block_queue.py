@@ -67,6 +67,10 @@ class BlockQueue:
     def drop(self, names: Sequence[BlockName]) -> None:
         self._add(_Job(lambda: [self._disk.store.drop(self._disk.kind, name) for name in names]))
 
+    def then(self, call: Callable[[], object]) -> None:
+        """Call this when all that is queued now is written, perhaps on another thread."""
+        self._add(_Job(call))
+
     def wait(self, timeout_seconds: float) -> bool:
         """Wait until all is written. False if that takes longer."""
         with self._changed:

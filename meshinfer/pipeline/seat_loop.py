@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from meshinfer.base.errors import ProtocolError
+from meshinfer.base.errors import ProtocolError, Refused
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.all_reduce import RankExchange
@@ -39,18 +39,21 @@ from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.neighbours import Neighbours
 from meshinfer.pipeline.scheduler import Scheduler, max_step_tokens
+from meshinfer.pipeline.shared_prefill import PrefillWorker
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.turns import reply_with_layout, submit_ahead, take_turn
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, Tensor
+from meshinfer.wire.prefill import PrefillChunk
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
     ORIGIN_RECORDS,
     AskLayout,
     CancelSession,
     ImageFile,
+    OpenPrefill,
     OpenSession,
     RunnerRecord,
     SessionFailed,
@@ -159,6 +162,7 @@ class SeatLoop:
             if own == stages[last][0]
             else None
         )
+        self._prefills = PrefillWorker(load, stepper, progress, watch)
         self._neighbours = Neighbours(load, mailbox)
         stepper.set_exchange(None)  # that of an earlier epoch
         self._origin_channels: dict[str, Channel] = {}
@@ -204,12 +208,12 @@ class SeatLoop:
         scheduler = self._scheduler
         try:
             handled = 0
-            busy = scheduler is not None and scheduler.has_work
+            busy = self._prefills.has_work or (scheduler is not None and scheduler.has_work)
             wait_seconds = 0 if busy else self._write_while_idle()
             while handled < MAIL_PER_TURN and (mail := self._next_mail(0 if handled else wait_seconds)):
                 self._handle(mail)
                 handled += 1
-            if scheduler is not None and scheduler.has_work:
+            if not self._prefills.work(scheduler) and scheduler is not None and scheduler.has_work:
                 take_turn(scheduler, self._stepper, self._run_step, self._wait, self._now)
         except PipelineBroken as error:
             self._break(error)
@@ -262,6 +266,7 @@ class SeatLoop:
                 if (origin := self._origin_channels.get(fingerprint(certificate_der))) is not None:
                     origin.end("its node has vanished")
             case ClearCache():
+                self._prefills.close(Refused("its prefix cache was cleared"))
                 self._stepper.sessions.forget_all()
                 if self._scheduler is not None:
                     self._scheduler.images.forget_all()
@@ -271,6 +276,7 @@ class SeatLoop:
             case Rebind():
                 raise _Rebound(mail)
             case StopRunner():
+                self._prefills.close()
                 raise SeatStopped
             case GiveWay():
                 pass  # only embedders give way
@@ -359,7 +365,10 @@ class SeatLoop:
             else:
                 what = self._broken or f"seat {self._load.seat_index} is not the last one"
                 send_record(channel, SessionFailed(record.session_id, "refused", what[:2048]))
+        elif isinstance(record, OpenPrefill | PrefillChunk):
+            self._prefills.receive(record, channel)
         elif isinstance(record, CancelSession):
+            self._prefills.cancel(channel, record.session_id)
             if self._scheduler is not None and not self._broken:
                 self._scheduler.cancel(record.session_id, channel)
             if self._last_stage is not None:
@@ -490,6 +499,7 @@ class SeatLoop:
 
     def _origin_lost(self, channel: Channel, reason: str) -> None:
         log.info("the channel to an origin ended: %s", reason)
+        self._prefills.cancel(channel)
         if self._origin_channels.get(channel.peer) is channel:
             del self._origin_channels[channel.peer]
             if self._last_stage is not None:
@@ -513,6 +523,7 @@ class SeatLoop:
         self._stepper.keep_sessions()  # last, because it takes some milliseconds
 
     def _drop_sessions(self, why: str) -> None:
+        self._prefills.close(Refused(why))
         for part in (self._scheduler, self._last_stage):
             if part is not None:
                 part.fail_all("peer_lost", why[:2048])
@@ -542,6 +553,7 @@ class SeatLoop:
         progress = self._progress
         if self._scheduler is not None:
             progress.sessions, progress.waiting = self._scheduler.running, self._scheduler.waiting
+            progress.sessions += self._prefills.is_for_own_instance
             progress.micro_batches = self._scheduler.micro_batches
         elif self._last_stage is not None:
             progress.sessions = self._last_stage.sessions

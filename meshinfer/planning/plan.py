@@ -240,6 +240,8 @@ class Preview:
     """Nodes of the chosen plan without which the model could not be placed again."""
     evicts: tuple[WireModelId, ...] = ()
     """Models that have to be unloaded for these plans."""
+    follows_requests: bool = False
+    """The plans are for the sizes of recent requests."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

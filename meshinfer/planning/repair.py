@@ -198,8 +198,8 @@ def _moved(
     if standbys or same_engine:
         loaded = _with_seats(old, (standbys.get(index, seat) for index, seat in enumerate(seats)), card)
         others = [index for index in replaced if index not in standbys]
-        yield _with_seats(old, _with_engines(loaded, others, topology, card, chunk_tokens, same_engine), card)
-    yield _with_seats(old, _with_engines(plain, replaced, topology, card, chunk_tokens), card)
+        yield _with_seats(old, with_engines(loaded, others, topology, card, chunk_tokens, same_engine), card)
+    yield _with_seats(old, with_engines(plain, replaced, topology, card, chunk_tokens), card)
 
 
 def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chunk_tokens: int) -> Placement | None:
@@ -224,7 +224,7 @@ def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chu
         changed = [index for index in chosen if now[index] != seats[index]]
         placement = replace(_with_seats(old, now, card), snapshots=min(old.snapshots, USUAL_SNAPSHOTS))
         if card.engines:
-            now = _with_engines(placement, changed, topology, card, chunk_tokens, changed)
+            now = with_engines(placement, changed, topology, card, chunk_tokens, changed)
         return replace(placement, seats=tuple(now))
 
     def shrink(index: int, edge: int, step: int) -> bool:
@@ -241,7 +241,7 @@ def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chu
     return with_cuts(range(len(seats))) if backwards else None
 
 
-def _with_engines(
+def with_engines(
     placement: Placement,
     replaced: Sequence[int],
     topology: Topology,

@@ -10,6 +10,7 @@ It is on another machine, and has the seat's engine. The first difference in thi
     4. it has room for the seat, beside its own
     5. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
     6. it has the files
+    7. it is faster, if the seat is a whole model: its standby also shares prefills and takes parallel requests
 
 A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
 one later change: from a node with a seat to a node without.
@@ -63,7 +64,8 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         # With room, the layers move as they are, and a node with the files is the better one.
         nearness = (not stores, hops) if has_room else (hops, not stores)
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
-        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, nearness, is_before, spread)
+        speed = _flops(card) if len(placement.seats) == 1 else 0.0
+        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, nearness, is_before, -speed, spread)
         ranked.append((rank, card))
     return min(ranked, key=lambda each: each[0])[1] if ranked else None
 
@@ -98,6 +100,11 @@ def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCar
     """See `BackupReport.uses_blocks`. `own` is the seat's node."""
     del placement, seat  # with either engine, blocks pass between a CPU and a GPU
     return own.stores_cache and backup.stores_cache
+
+
+def _flops(card: NodeCard) -> float:
+    speeds = (*card.speeds, *(each for device in card.devices for each in device.speeds))
+    return max((each.speed.flops_per_second for each in speeds), default=0.0)
 
 
 def _free_bytes(card: NodeCard, engine: str) -> int:

@@ -8,6 +8,7 @@ from math import fsum, inf
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cost import Seconds
 from meshinfer.planning.measured import UNMEASURED_DISK, link_rates
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
@@ -75,12 +76,19 @@ def transfer_seconds(topology: Topology, source: NodeId, target: NodeId, size_by
     return size_bytes / min(link_rates(topology, source, target).speed.bandwidth_bytes_per_second, *disks)
 
 
-def prefill_seconds(placement: Placement, topology: Topology, card: ModelCard, start: int, end: int) -> float:
+def prefill_seconds(
+    placement: Placement,
+    topology: Topology,
+    card: ModelCard,
+    start: int,
+    end: int,
+    chunk_tokens: int = PREFILL_CHUNK_TOKENS,
+) -> float:
     """Time to compute the positions `[start, end)` of one session. A stage that lacks them needs the stages before it, too."""
 
     def until(tokens: int) -> float:
         workload = Workload(tokens + 2, 1, prompt_tokens=tokens + 1)
-        return predict_placement(placement, topology, card, workload).ttft_seconds if tokens else 0.0
+        return predict_placement(placement, topology, card, workload, chunk_tokens).ttft_seconds if tokens else 0.0
 
     return max(0.0, until(end) - until(start))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, sized
@@ -29,6 +29,10 @@ class Workload:
     """A small model for speculative decoding, on the node of the first stage. Empty: none."""
     images: bool = False
     """The model's vision encoder must be placed too. Otherwise it is left out if it does not fit."""
+    has_chosen_sizes: bool = field(default=False, compare=False)
+    """A user named `prompt_tokens` or `output_tokens`. Otherwise their defaults stand for the sizes of recent requests."""
+    first_prompt_tokens: Annotated[int, between(0, 2**31 - 1)] = field(default=0, compare=False)
+    """The prompt of the request that needs this placement. It counts as one of the recent ones."""
 
     @property
     def pool_tokens(self) -> int:

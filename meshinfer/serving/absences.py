@@ -16,7 +16,7 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_wait
 from meshinfer.planning.plan import Failover
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import Instance, can_stand_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 
@@ -150,6 +150,10 @@ class Absences:
             was_ready = key in self._served and self._served[key].state == "ready"
             if instance.state == "ready" or not (was_ready or self.of(instance)):
                 self._served[key] = instance
+        present = [each for each in instances.values() if not self.of(each)]
+        for key, instance in list(self._served.items()):
+            if self.of(instance) and any(can_stand_in(each, instance) for each in present):  # no request waits for it
+                del self._served[key]
 
     def models_of(self, absence: Absence) -> set[ModelId]:
         """The models of an absent node, without those that it is going to delete when it returns."""

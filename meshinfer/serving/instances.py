@@ -111,9 +111,23 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
 
 
 def keeping_order(instance: Instance) -> tuple[bool, bool, InstanceId]:
-    """Sort key of an embedder's instances, the same on every node. The first gets single queries, and stays when all are idle."""
+    """Sort key of a model's instances, the same on every node. The first gets single queries, and stays when all are idle."""
     is_first = instance.instance_id == instance_id_for(instance.placement.model_id)
     return not instance.placement.is_fixed, not is_first, instance.instance_id
+
+
+def can_stand_in(other: Instance, instance: Instance) -> bool:
+    """Whether `other` can take over all work of an instance on a single node at once. Never if a user chose that node."""
+    own, theirs = instance.placement, other.placement
+    is_same_model = (own.model_id, own.model_digest) == (theirs.model_id, theirs.model_digest)
+    if own.is_fixed or len(own.seats) > 1 or not is_same_model or other.instance_id == instance.instance_id:
+        return False
+    return other.state == "ready" and (own.embedder or theirs.serves(own.pool_tokens, images=own.vision))
+
+
+def is_extra_among(instance: Instance, others: Iterable[Instance]) -> bool:
+    """Whether the instance only adds speed."""
+    return any(can_stand_in(each, instance) and keeping_order(each) < keeping_order(instance) for each in others)
 
 
 def _holds(node_id: NodeId, report: SeatReport, placement: Placement) -> bool:

@@ -18,6 +18,7 @@ from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.slow_placements import SlowPlacements
+from meshinfer.serving.prefill.stages import PrefillCalls
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.service import DRAIN_SECONDS, Sessions
@@ -53,7 +54,9 @@ class Serving(NamedTuple):
         client = PlannerClient(this_node, planner)
         seats.on_deletion = client.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
-        sessions, demand = Sessions(this_node, client, channels, waits), Demand(this_node, client, seats.sessions)
+        calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy)
+        sessions = Sessions(this_node, client, channels, waits, calls)
+        demand = Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
         registry = ReplicatedRegistry(this_node)
         return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry)

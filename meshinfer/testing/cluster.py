@@ -191,6 +191,7 @@ class Cluster:
             rolls_back=True,
             tensor_groups=True,
             stores_cache=True,
+            helps=() if self._settings.get("shared_prefill", True) else None,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )

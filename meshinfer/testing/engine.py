@@ -8,7 +8,7 @@ thread and its channels are virtual (`testing.virtual_seat`). `FakeRunner` stand
 does with agents. Latency and cuts are those of the network. Every step is reported to `witness` with its epoch, so that a
 test can check which runner ran what.
 
-Not modelled: bandwidth, real memory use, and grammars. A decode step takes the same time for any number of sessions.
+Not modelled: real memory use and grammars. By default, a decode step takes the same time for any number of sessions.
 """
 
 from __future__ import annotations
@@ -124,6 +124,8 @@ class FakeFabric:
         """Called after each step of an embedder."""
         self.slowdowns: dict[NodeId, float] = {}
         """Factors on the duration of steps on throttled nodes."""
+        self.step_seconds: Callable[[NodeId, range, StepControl], float] | None = None
+        """The duration of a step on these layers, in place of `speed`."""
         self.recurrent_models: set[str] = set()
         """Ids of the models whose caches cannot be truncated."""
         self.sampler: Sampler | None = None
@@ -330,7 +332,7 @@ class FakeRunner:
             case FilesStored() | PrepareEngine():
                 pass  # its layers need neither files nor a library
             case LoadSeat() | DialChannel() | Rebind():
-                self.is_standby = isinstance(message, LoadSeat) and message.is_standby
+                self.is_standby = not isinstance(message, DialChannel) and message.is_standby
                 self.is_seated = not self.is_standby
                 if isinstance(message, Rebind):
                     self.expected.clear()
@@ -436,6 +438,9 @@ class FakeRunner:
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
         self._stage.sampler = self._fabric.sampler or self._stage.sampler
+        self._stage.spend_on_layers = lambda layers, position, tokens: self._spend(
+            load, layers, StepControl(rows=((0, position, tokens),)), tokens
+        )
         if self._stage.vision:
             self._stage.vision = ExactEncoder(self._encode)
         if store := self._fabric.block_stores.get(self.node_id):
@@ -457,12 +462,23 @@ class FakeRunner:
         if self._counters.steps and not self.dead:  # not the warm-up
             self._fabric.embedded(self.node_id, inputs)
 
+    def _spend(self, load: LoadSeat, layers: range, control: StepControl, prompt_tokens: int) -> None:
+        fabric, share = self._fabric, len(layers) / load.placement.seats[load.seat_index].layers
+        seconds = (
+            fabric.speed.prefill_seconds_per_token * prompt_tokens * share
+            if prompt_tokens
+            else fabric.speed.step_seconds
+        )
+        if fabric.step_seconds:
+            seconds = fabric.step_seconds(
+                self.node_id, layers, replace(control, rows=control.rows or ((0, 0, prompt_tokens),))
+            )
+        self._thread.sleep(fabric.slowdowns.get(self.node_id, 1.0) * seconds)
+
     def _compute(self, load: LoadSeat, control: StepControl, prompt_tokens: int) -> None:
         """Take the time of a forward pass, and report it to the witness."""
-        speed, slowdown = self._fabric.speed, self._fabric.slowdowns.get(self.node_id, 1.0)
-        self._thread.sleep(
-            slowdown * (speed.prefill_seconds_per_token * prompt_tokens if prompt_tokens else speed.step_seconds)
-        )
+        seat = load.placement.seats[load.seat_index]
+        self._spend(load, range(seat.start, seat.end), control, prompt_tokens)
         for number, start, tokens in control.rows:
             assert self._stage is not None
             trace = self._stage.sessions.running(number)

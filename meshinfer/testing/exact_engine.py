@@ -19,7 +19,7 @@ import numpy as np
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.caches.blocks import KvBlock, block_start
-from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
+from meshinfer.engine.interface import Activations, Array, CacheSize, LayerPrefill, MemoryReading, Sample, SampleInput
 from meshinfer.pipeline.image_positions import indivisible
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.scheduler import max_step_tokens
@@ -75,6 +75,51 @@ class _Cache:
     def activations(self, layer: int, count: int) -> list[int]:
         """The inputs of `layer` for the last `count` tokens."""
         return [(digest + layer) % _PRIME for digest in self.digests[-count:]]
+
+    def export_block(self, end: int, *, with_state: bool) -> list[bytes]:
+        assert end == self.length if with_state else end <= self.length
+        tokens, state = self.tokens[block_start(end) : end], self.digests[end - 1] if with_state else None
+        return [encode(_Payload(layer, tokens, state)) for layer in self.layers]
+
+    def restore(self, blocks: Iterable[KvBlock]) -> None:
+        state = None
+        for block in blocks:
+            given = [decode(_Payload, bytes(data), len(data)) for data in block.payloads]
+            spans = [(each.layer, block.name.start, block.name.start + len(each.tokens)) for each in given]
+            if spans != [(layer, self.length, block.name.end) for layer in self.layers]:
+                raise ProtocolError(f"layers and positions {spans}", expected=f"{self.layers} from {self.length}")
+            assert all(each.tokens == given[0].tokens for each in given), "the layers of a block disagree"
+            self.append(given[0].tokens)
+            state = given[0].state
+            assert all(each.state in (None, self.digests[-1]) for each in given), "a state belongs to other tokens"
+        if self.is_recurrent and state is None:
+            raise ProtocolError("a chain without a recurrent state", expected="one in its last block")
+
+
+@dataclass(frozen=True, slots=True)
+class _Prefill:
+    stage: ExactStage
+    cache: _Cache
+    has_outputs: bool
+
+    def restore(self, blocks: Iterable[KvBlock]) -> None:
+        self.cache.restore(blocks)
+
+    def prefill(self, token_ids: Sequence[int], activations: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        stage, cache, layers, count = self.stage, self.cache, self.cache.layers, len(token_ids)
+        stage.spend_on_layers(layers, cache.length, count)
+        cache.append(token_ids)
+        expected = [[cache.activations(layers.start, count)]] if layers.start else []
+        assert [each.tolist() for each in stage.from_tensors(activations)] == expected, "the stages disagree"
+        return stage.to_tensors(
+            [stage.token_array([cache.activations(layers.stop, count)])] if self.has_outputs else []
+        )
+
+    def export_block(self, end: int, *, with_state: bool) -> list[bytes]:
+        return self.cache.export_block(end, with_state=with_state)
+
+    def close(self) -> None:
+        self.cache.shorten(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +230,8 @@ class ExactStage(PipelineStage):
         self.cache_sizes = [CacheSize(_LAYER_BYTES, state_bytes=_STATE_BYTES * is_recurrent) for _ in self._layers]
         self.needs_snapshots, self.is_rank = is_recurrent, seat.ranks > 1
         self.can_speculate, self.is_truncatable, self.leads = True, not is_recurrent, seat.rank == 0
+        self.spend_on_layers: Callable[[range, int, int], None] = lambda _layers, _position, _tokens: None
+        """Called for each chunk of `prefill_layers`, so that a simulation can let time pass."""
         self._verified: StepControl | None = None
         """The latest speculative step, while a recurrent state can be rolled back."""
         super().__init__(
@@ -292,24 +339,17 @@ class ExactStage(PipelineStage):
         cache = self._caches.get(source) if isinstance(source, int) else source
         if cache is None or cache.length != length:
             return None
-        assert end == length if with_state else end <= length
-        tokens, state = cache.tokens[block_start(end) : end], cache.digests[end - 1] if with_state else None
-        return [encode(_Payload(layer, tokens, state)) for layer in self._layers]
+        return cache.export_block(end, with_state=with_state)
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> _Cache:
-        cache, state = self.new_cache(), None
-        for block in blocks:
-            given = [decode(_Payload, bytes(data), len(data)) for data in block.payloads]
-            spans = [(each.layer, block.name.start, block.name.start + len(each.tokens)) for each in given]
-            if spans != [(layer, cache.length, block.name.end) for layer in self._layers]:
-                raise ProtocolError(f"layers and positions {spans}", expected=f"{self._layers} from {cache.length}")
-            assert all(each.tokens == given[0].tokens for each in given), "the layers of a block disagree"
-            cache.append(given[0].tokens)
-            state = given[0].state
-            assert state in (None, cache.digests[-1]), "the state belongs to other tokens"
-        if self.needs_snapshots and state is None:
-            raise ProtocolError("a chain without a recurrent state", expected="one in its last block")
+        cache = self.new_cache()
+        cache.restore(blocks)
         return cache
+
+    def prefill_layers(self, layers: range, tokens: int) -> LayerPrefill:
+        assert tokens <= self.sessions.pool_tokens
+        has_outputs = bool(self.outputs) or layers.stop < self._layers.stop
+        return _Prefill(self, _Cache(layers, is_recurrent=self.needs_snapshots), has_outputs)
 
     def least_of_ranks(self, value: int) -> int:
         if self._ranks == 1:

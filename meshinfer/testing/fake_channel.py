@@ -68,6 +68,8 @@ class FakeChannel:
             raise PeerLost("the channel to the runner was closed") from error
         await sleep_until_shared(sent_at + network.delay_seconds(self._relay))
         await network.clear(there, here, channel=True, relay=self._relay)
+        if network.transmit:
+            await network.transmit(there, here, record)
         return record
 
     async def aclose(self) -> None:
@@ -90,6 +92,8 @@ class FakeChannel:
         async for sent_at, record in self._asked:
             await sleep_until_shared(sent_at + network.delay_seconds(self._relay))
             await network.clear(there, here, channel=True, relay=self._relay)
+            if network.transmit:
+                await network.transmit(there, here, record)
             await self.runner.moves()
             self.runner.take(record, self)
         await network.clear(there, here, channel=True, relay=self._relay)

@@ -109,6 +109,8 @@ class SimNetwork:
         """Called for every message that arrives."""
         self.latency_seconds = latency_seconds
         """One-way latency between any two nodes."""
+        self.transmit: Callable[[NodeId, NodeId, object], Awaitable[None]] | None = None
+        """Takes the time for which a frame or a record of a channel occupies its link. None: bandwidth is unlimited."""
         self._secret = self.rng.randbytes(32)
         self._listeners: dict[str, SimTransport] = {}
         self._running: dict[NodeId, SimTransport] = {}

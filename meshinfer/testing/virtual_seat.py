@@ -1,7 +1,7 @@
 """What `pipeline.seat_loop.SeatLoop` needs to run in virtual time: mailbox, channels, all-reduce, and a stage that takes time.
 
 Frames pass between seats as objects, in order, each after the network's latency. A cut or a stopped node delays them, and the
-end of their channel too. Bandwidth and back-pressure are not modelled.
+end of their channel too. Back-pressure is not modelled.
 """
 
 from __future__ import annotations
@@ -117,6 +117,8 @@ class VirtualWire:
         async for sent_at, frame in self._sent:
             await sleep_until_shared(sent_at + self._network.delay_seconds(self._relay))
             await self._network.clear(self._source, self._target, channel=True, relay=self._relay)
+            if self._network.transmit:
+                await self._network.transmit(self._source, self._target, frame)
             target.arrive(frame)
             if frame is None:
                 return

@@ -190,6 +190,20 @@ class ReplicaReport:
     """Tokens of the recent conversations that a failover would compute again, although that node has stored them."""
 
 
+MAX_REQUEST_SIZES = 8
+
+
+@dataclass(frozen=True, slots=True)
+class RequestSizes:
+    """The mean sizes of the latest requests for a model that entered at this node (`planning.recent_requests`)."""
+
+    model_id: WireModelId
+    requests: Annotated[int, between(1, 1024)]
+    prompt_tokens: Annotated[int, between(1, 2**31 - 1)]
+    """Without cache hits."""
+    output_tokens: Annotated[int, between(1, 2**31 - 1)]
+
+
 @dataclass(frozen=True, slots=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
@@ -280,6 +294,12 @@ class NodeCard:
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
     backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)
     """None for earlier releases, which only copy files, and only for placements in which they have a seat."""
+    helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = field(default=None, kw_only=True)
+    """The runners that it keeps only for other nodes' shared prefills, each as a `standby`. None if it takes no part in those:
+    for earlier releases, and with the setting `shared_prefill` off."""
+    on_battery: bool = field(default=False, kw_only=True)
+    """It then gets no work that only adds speed."""
+    request_sizes: Annotated[tuple[RequestSizes, ...], sized(0, MAX_REQUEST_SIZES)] = field(default=(), kw_only=True)
     stores_cache: bool = field(default=False, kw_only=True)
     """Its prefix cache on disk is on. False for earlier releases, and while that is off for the node or the mesh."""
     cache_rules: CacheRules = field(default=CacheRules(), kw_only=True)
@@ -298,8 +318,6 @@ class NodeCard:
     """For each device that is not used because it has failed: what happened, and what to do."""
     model_records: ShortText | None = field(default=None, kw_only=True)
     """A digest of its names of models (`wire.model_records`); empty if it has none. None for earlier releases."""
-    on_battery: bool = field(default=False, kw_only=True)
-    """Its machine is not plugged in, so it takes no work that only adds speed. Up to half a minute old."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
@@ -350,7 +368,7 @@ class NodeCard:
         """
         seats = tuple(seat.substance for seat in self.seats)
         counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}
-        return replace(self, **counters, seats=seats, transfers=(), replicas=())
+        return replace(self, **counters, seats=seats, transfers=(), replicas=(), request_sizes=())
 
     @property
     def slowdown(self) -> float:
@@ -380,7 +398,7 @@ class NodeCard:
     def gpus_in_use(self) -> set[str]:
         """The GPUs on which its seats of llama.cpp have layers. Cut seats and standbys do so without a promise."""
         own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
-        standbys = (each.standby for each in self.backups or () if each.standby)
+        standbys = (each.standby for each in (*(self.backups or ()), *(self.helps or ())) if each.standby)
         return {gpu.device_id for seat in (*own, *standbys) for gpu in seat.offload.gpus}
 
     def usable_bytes(self, pool: str) -> int:

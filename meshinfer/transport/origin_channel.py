@@ -1,6 +1,6 @@
 """The origin's connection to a runner: the agent's side of `transport.tls`, on trio.
 
-It carries records only (`wire.records`), a few hundred bytes each: session commands to the runner,
+It carries records only (`wire.records`), most of a few hundred bytes: session commands to the runner,
 tokens back. Many sessions share one connection; the caller assigns records to sessions.
 """
 

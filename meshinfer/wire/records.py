@@ -22,20 +22,24 @@ An embedder takes batches instead of sessions:
     origin → runner                  EmbedBatch, CancelSession
     runner → origin                  BatchVectors, or SessionFailed
 
-A record is a msgpack map in a frame of kind RECORD (`wire.frames`). Activations use other kinds of frames.
+`wire.prefill` has the further records of a shared prefill.
+
+A record is a msgpack map in a frame of kind RECORD (`wire.frames`). Steps between stages use other kinds of frames.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 from meshinfer.base.bounds import at_least, between, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
+from meshinfer.topology.placement import LayerIndex
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.images import Image, ImageDigest, ImageLayout, PromptImages, Side
+from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PrefillChunk, PrefillOpened
 
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
@@ -134,6 +138,18 @@ class OpenSession:
     """Its KV cache may be written to disks. Origins of earlier releases cannot ask their clients, so they do not allow it."""
     images: PromptImages = ()
     """Those whose image ids are in `token_ids`."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenPrefill:
+    """Origin → runner: reserve it for the layers `[first_layer, end_layer)` of a shared prefill, and look the text up."""
+
+    session_id: WireSessionId
+    token_ids: Annotated[tuple[TokenId, ...], sized(1, 2**22)]
+    """The prompt without its last token, or up to its first image."""
+    first_layer: LayerIndex
+    end_layer: LayerIndex
+    outline: PromptOutline = PromptOutline()
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,12 +295,16 @@ class BatchVectors:
     vectors: Annotated[bytes, sized(0, MAX_VECTOR_BYTES)]
 
 
-OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile | EmbedBatch
-SessionRecord = Prefilled | Token | SessionFailed | LayoutReply | BatchVectors
+OriginRecord = (
+    OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile | EmbedBatch | OpenPrefill | PrefillChunk
+)
+SessionRecord = (
+    Prefilled | Token | SessionFailed | LayoutReply | BatchVectors | PrefillOpened | ChunkComputed | ChunkStored
+)
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
-ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile, EmbedBatch)
-RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, LayoutReply, ImageWanted, BatchVectors)
+ORIGIN_RECORDS = Registry(*get_args(OriginRecord))
+RUNNER_RECORDS = Registry(*get_args(RunnerRecord))
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

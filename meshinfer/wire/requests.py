@@ -76,6 +76,8 @@ class Generated:
     """The nodes that computed it, in pipeline order."""
     drafts: DraftCounts | None = field(default=None, compare=False)
     """See `Token.drafts`."""
+    helper_ids: tuple[NodeId, ...] = field(default=(), compare=False)
+    """The nodes that computed some layers of its prompt (`serving.prefill`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,8 @@ class LoadSeat:
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""
-        return replace(self, is_standby=False, **{each.name: getattr(rebind, each.name) for each in fields(rebind)})
+        changes = {each.name: getattr(rebind, each.name) for each in fields(rebind)}
+        return replace(self, **changes | {"instance_id": rebind.instance_id or self.instance_id})
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +108,10 @@ class Rebind:
     in_flight: StepsInFlight | None = None
     working_bytes: Annotated[int, at_least(0)] = 0
     """See `LoadSeat`."""
+    is_standby: bool = False
+    """A standby stays one, with a larger pool."""
+    instance_id: WireInstanceId | None = None
+    """None: it stays. A standby may join another instance of its model."""
 
 
 @dataclass(frozen=True, slots=True)

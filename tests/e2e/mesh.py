@@ -26,8 +26,9 @@ from scripts.demo import nodes_needed
 MODEL = "smollm2-135m"
 FRANCE = "What is the name of the capital of France?"
 """Without "the name of", two first words are so close that a GPU's 16 bits decide between them."""
-IS_EXACT = sys.platform != "darwin"
-"""Whether every text is the same however it is split and batched. A Mac computes in 16 bits, where near ties fall either way."""
+IS_EXACT = sys.platform == "linux"
+"""Whether every text is the same however it is split and batched. With a Mac's 16 bits and with llama.cpp on Windows, near ties
+fall either way."""
 SETTLE_SECONDS = 60.0
 PLACE_SECONDS = 180.0
 """Time for three runners to start and load on two cores that are shared with other tests."""

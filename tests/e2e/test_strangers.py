@@ -49,6 +49,7 @@ def test_agent_with_another_key_is_refused_and_learns_how_to_join(mesh: LocalMes
 
 
 @pytest.mark.ci
+@pytest.mark.not_wine("Wine does not list the ports of a process")
 def test_invalid_data_on_every_port_does_not_affect_the_mesh(mesh: LocalMesh) -> None:
     rng = random.Random(7)
     ports = sorted({port for running in mesh.agents.values() for port in _listening(running.process.pid)})

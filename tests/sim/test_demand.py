@@ -13,7 +13,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.placement.demand import LOOK_SECONDS, SPARE_SECONDS
+from meshinfer.serving.placement import demand
+from meshinfer.serving.placement.demand import LOOK_SECONDS
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
@@ -28,7 +29,9 @@ def cluster(**settings: Any) -> Cluster:
     return Cluster(random.Random(1), memory_bytes=48 * MIB, model=SMALL_MODEL, speed=SLOW, settings=settings)
 
 
-def test_a_queue_gets_another_instance_that_is_freed_when_idle() -> None:
+def test_a_queue_gets_another_instance_that_is_freed_when_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demand, "EXTRA_SECONDS", 20.0)
+
     async def scenario(cluster: Cluster) -> None:
         first, second = cluster.nodes
         await place(cluster, first, first, ONE_PLACE)
@@ -45,7 +48,7 @@ def test_a_queue_gets_another_instance_that_is_freed_when_idle() -> None:
             assert used == {(first.node_id,), (second.node_id,)}
             # The request that waited moves to the new instance.
             await cluster.until(lambda: [each.sessions for each in first.instances()] == [1, 1])
-        await trio.sleep(SPARE_SECONDS + 10)
+        await trio.sleep(demand.EXTRA_SECONDS + 10)
         assert [each.placement.node_ids for each in second.instances()] == [(first.node_id,)]
 
     simulate(cluster(), scenario, 2)

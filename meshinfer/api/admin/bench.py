@@ -64,6 +64,8 @@ class BenchBody(BaseModel):
     stream: bool = False
     guesses: bool = False
     """Allow speculative decoding, as in a chat. Output for a random prompt often repeats itself, which inflates the speed."""
+    mesh: bool = False
+    """Allow the prefix cache, shared prefill and extra instances, as in a chat."""
 
 
 def parse_bench(body: Mapping[str, Any]) -> BenchBody:
@@ -91,7 +93,7 @@ def to_exact_ask(body: BenchBody) -> GenerationInput:
         max_new_tokens=body.output_tokens,
         seed=body.seed,
         sampling={"temperature": body.temperature},
-        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses),
+        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses, body.mesh),
     )
 
 

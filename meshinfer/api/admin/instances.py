@@ -40,6 +40,7 @@ from meshinfer.api.admin.schemas import (
     LossesAnswer,
     PreviewsAnswer,
     RemarksAnswer,
+    SharedPrefillPreview,
     StateAnswer,
     TopologyAnswer,
 )
@@ -62,11 +63,12 @@ from meshinfer.models.forms import ChosenForm, error_of_both, is_unavailable
 from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.model_form import GGUF_FORM, form_for
-from meshinfer.planning.plan import Preview
-from meshinfer.planning.pool_sizes import pool_sizes
+from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Objective, Workload
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import Instance, is_extra_among
 from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
@@ -74,6 +76,7 @@ from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy, parse_engine_choice
 from meshinfer.wire.messages import Place
 
+LONG_PROMPT_TOKENS = 4096
 MOST_SHOWN = 256
 """Number of preview placements to cache; each takes about 2 KB."""
 
@@ -239,9 +242,36 @@ class ControlApi(Endpoints):
                 "losses": losses_to_json(preview.losses),
                 "download": preview.download and download_to_json(preview.download, stated_rate),
                 "evicts": list(preview.evicts),
+                "workload": "requested"
+                if place.workload.has_chosen_sizes
+                else "recent"
+                if preview.follows_requests
+                else "default",
+                "shared_prefill": self._shared_prefill(place, preview.plans[0], cards[model_id], topology)
+                if cards
+                else None,
                 "remarks": _remarks_to_json(topology, cards[model_id], preview.plans[0].placement) if cards else [],
             }
         )
+
+    def _shared_prefill(
+        self, place: Place, plan: Plan, card: ModelCard, topology: Topology
+    ) -> SharedPrefillPreview | None:
+        """How idle nodes would share a prompt of the requested length, or else a long one."""
+        if place.is_fixed or plan.prediction is None or not self._settings.shared_prefill:
+            return None
+        tokens = plan.prediction.prompt_tokens
+        if not place.workload.has_chosen_sizes:
+            tokens = max(tokens, min(LONG_PROMPT_TOKENS, plan.placement.pool_tokens, context_limit(card)))
+        shared = plan_prefill(
+            PrefillQuery(plan.placement, card, topology, self._backend.node_id, range(tokens)), may_load=True
+        )
+        return shared and {
+            "prompt_tokens": tokens,
+            "seconds": shared.seconds,
+            "alone_seconds": shared.alone_seconds,
+            "helper_ids": [seat.node_id for seat in shared.helpers],
+        }
 
     @route("GET", "/instance/previews/latest", answer=LatestPlacements)
     async def _latest(self, request: Request) -> Response:
@@ -256,7 +286,8 @@ class ControlApi(Endpoints):
         del request
         found, topology = self._backend.instances(), self._backend.topology()
         awaited = [_awaited_to_json(each) for each in self._backend.members() if each.awaited_by]
-        more = {"waiting_for": awaited} if awaited else {}
+        extras = [each.instance_id for each in found if is_extra_among(each, found)]
+        more = {name: value for name, value in {"waiting_for": awaited, "extra_ids": extras}.items() if value}
         return await json_made_in_thread(
             lambda: {"instances": [instance_to_json(each, topology) for each in found], **more}
         )
@@ -390,6 +421,7 @@ class ControlApi(Endpoints):
             concurrency=options.concurrency or self._settings.concurrency,
             prompt_tokens=options.prompt_tokens or usual.prompt_tokens,
             output_tokens=options.output_tokens or usual.output_tokens,
+            has_chosen_sizes=bool(options.prompt_tokens or options.output_tokens),
             objective=options.objective or usual.objective,
             draft=draft,
         )

@@ -45,6 +45,8 @@ class RequestProgress:
     """The nodes that computed the latest token, in pipeline order."""
     waits_for: str = ""
     """As in `wire.requests.Waiting`."""
+    helper_ids: tuple[NodeId, ...] = ()
+    """The nodes that shared its prefill."""
 
     def note(self, event: GenerateEvent) -> None:
         match event:
@@ -54,7 +56,7 @@ class RequestProgress:
             case Generated():
                 self.phase, self.phase_done, self.waits_for = "answering", 0.0, ""
                 self.output_tokens += 1
-                self.node_ids = event.node_ids
+                self.node_ids, self.helper_ids = event.node_ids, event.helper_ids
                 self.last_token = trio.current_time()
                 self.first_token = self.first_token or self.last_token
             case Finished():
@@ -89,6 +91,7 @@ class RequestProgress:
             "seconds": None if self.ended is None else round(self.ended - self.started, 3),
             "repairs": self.repairs,
             "node_ids": list(self.node_ids),
+            "helper_ids": list(self.helper_ids),
         }
 
 

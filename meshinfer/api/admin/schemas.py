@@ -57,6 +57,7 @@ class AwaitedNode(TypedDict):
 
 class InstancesAnswer(TypedDict):
     instances: list[InstanceAnswer]
+    extra_ids: NotRequired[list[str]]
     waiting_for: NotRequired[list[AwaitedNode]]
 
 
@@ -106,6 +107,15 @@ class LossesAnswer(TypedDict):
     failovers: list[Failover]
 
 
+class SharedPrefillPreview(TypedDict):
+    """The predicted prefill of a prompt with idle nodes that compute some layers, and without them."""
+
+    prompt_tokens: int
+    seconds: float
+    alone_seconds: float
+    helper_ids: list[str]
+
+
 class PreviewsAnswer(TypedDict):
     """A preview's `error` is null if the placement is possible, and gives the reason otherwise."""
 
@@ -114,6 +124,8 @@ class PreviewsAnswer(TypedDict):
     losses: dict[str, LostModels]
     download: dict[str, Any] | None
     evicts: NotRequired[list[str]]
+    workload: NotRequired[Literal["requested", "recent", "default"]]
+    shared_prefill: NotRequired[SharedPrefillPreview | None]
     remarks: NotRequired[list[NodeRemark]]
 
 

@@ -78,7 +78,8 @@ function Ended({ requests }) {
           <td data-label="When">${ago(one.started, nodeTime())}</td>
           <td data-label="Model">${shortModel(one.model_id)}</td>
           <td data-label="Client">${one.client || "unknown"}</td>
-          <td data-label="Computed by">${listed([...new Set(one.node_ids)].map(nodeName)) || "–"}</td>
+          <td data-label="Computed by">${listed([...new Set(one.node_ids)].map(nodeName)) || "–"}${one.helper_ids?.length > 0 &&
+            html` <small>prefill with ${listed(one.helper_ids.map(nodeName))}</small>`}</td>
           <td data-label="Tokens">${one.prompt_tokens} in, ${one.output_tokens} out</td>
           <td data-label="First token">${one.first_token_seconds === null ? "–" : seconds(one.first_token_seconds)}</td>
           <td data-label="Speed">${one.tokens_per_second ? speed(one.tokens_per_second) : "–"}</td>

@@ -81,6 +81,7 @@ export function Fit({ model, onDone, canLoad = true }) {
     </div>
     <div class="fit-result">
       ${result()}
+      ${plan && plan === plans[0] && answer.shared_prefill && html`<${SharedPrefill} ...${answer.shared_prefill} />`}
       ${plan && answer.evicts?.length > 0 && html`<p class="hint">This unloads ${listed(answer.evicts.map(shortModel))}.</p>`}
       ${answer.download && html`<${Download} download=${answer.download} />`}
       <${Problem} ...${failure} model=${model.model_id} />
@@ -103,6 +104,10 @@ function Places({ plans, chosen, onChange, name }) {
       </label>`,
     )}
   </fieldset>`;
+}
+
+function SharedPrefill({ helper_ids: helpers, prompt_tokens: tokens, seconds: shared, alone_seconds: alone }) {
+  return html`<p class="hint">With ${listed(helpers.map(nodeName))}, a prompt of ${count(tokens, "token")} takes ${seconds(shared)} instead of ${seconds(alone)}.</p>`;
 }
 
 function predictedSpeed({ placement, prediction }) {
@@ -129,6 +134,8 @@ function Plan({ plan }) {
     </ul>
     <dl class="facts">
       ${prediction && html`<div><dt>Speed</dt><dd>${predictedSpeed(plan)}${!prediction.is_measured && html` <small>estimated</small>`}</dd></div>`}
+      ${prediction && !plan.placement.embedder &&
+      html`<div><dt>First token</dt><dd>${seconds(prediction.ttft_seconds)} <small>for ${count(prediction.prompt_tokens, "token")}</small></dd></div>`}
       <${Pool} placement=${plan.placement} />
       <${Engines} seats=${plan.seats} texts=${plan.runs_on} />
     </dl>

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 DEFAULT_POINTS = (Point(512, 128),)
+MESH_POINTS = (Point(2048, 32), Point(512, 32, 4))
+"""A document, and sub-agents."""
 MAX_CONCURRENCY = 64
 """An agent's limit of concurrent requests."""
 _COUNTS = "COUNT[,COUNT…]"
@@ -92,6 +94,7 @@ def bench(
     as_json: JsonOption = False,
     engine: EngineOption = None,
     experts_on_disk: ExpertsOnDiskOption = False,
+    mesh: Annotated[bool, typer.Option("--mesh", help="Compare the whole mesh with its best single node.")] = False,
 ) -> None:
     """Measure a model's prefill and decode speed, and compare it with the prediction.
 
@@ -103,6 +106,8 @@ def bench(
     _check_target(plot, "--plot", ".svg")
     if compare is not None and placement is not None:
         raise typer.BadParameter("--compare names its placements itself", param_hint="--placement")
+    if mesh and (compare or placement):
+        raise typer.BadParameter("it compares two sides of its own", param_hint="--mesh")
 
     from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
@@ -119,18 +124,18 @@ def bench(
     saved = [side for side in sides if isinstance(side, Report)]
     if len(saved) < max(1, len(sides)):
         if not points:
-            points = tuple(each.point for each in saved[0].points) if saved else DEFAULT_POINTS
+            points = tuple(each.point for each in saved[0].points) if saved else MESH_POINTS if mesh else DEFAULT_POINTS
         live = [side for side in sides if not isinstance(side, Report)] or [None]
         told = [side["model_id"] for side in live if isinstance(side, dict)]
         told += [run.model_id for run in saved]
         model = _model_of([model and model_among(model, told), *told], names)
         update_selected(api, home)
         with _progress() as tell, terminate_as_interrupt():
-            measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell, engines)
+            measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell, engines, mesh=mesh)
     else:
         measured = []
     reports = [side if isinstance(side, Report) else measured.pop(0) for side in sides] or measured
-    _show(reports, names, save, plot, home, as_json=as_json)
+    _show(reports, ("its node alone", "the whole mesh") if mesh else names, save, plot, home, as_json=as_json)
 
 
 def _points(prompt: str | None, output: str | None, concurrency: str | None) -> tuple[Point, ...]:
@@ -179,6 +184,8 @@ def _measure(
     where: tuple[str | None, Path | None, str],
     tell: Callable[[str], None],
     engines: dict[str, Any],
+    *,
+    mesh: bool,
 ) -> list[Report]:
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.measuring import Measurement
@@ -195,7 +202,8 @@ def _measure(
                 Need.of(points).check(placement)
         with workbench(agent, model, tell, engines) as bench:
             drawn = secrets.randbits(32) if seed is None else seed
-            return Measurement(bench, points, repeats, drawn, tell).of(placements)
+            measurement = Measurement(bench, points, repeats, drawn, tell)
+            return measurement.of_mesh() if mesh else measurement.of(placements)
 
 
 def _show(

@@ -7,6 +7,7 @@ visits to the same placement need no loading in between.
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from meshinfer import __version__
-from meshinfer.base.errors import PeerLost
+from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import digest_hex
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.bench.agent import Agent
@@ -45,6 +46,7 @@ class _Side:
         default_factory=dict[Point, tuple[dict[str, float], bool]]
     )
     memory: tuple[NodeMemory, ...] = ()
+    uses_mesh: bool = False
 
 
 @dataclass
@@ -68,7 +70,19 @@ class Measurement:
             MeshinferError: a placement cannot be had, a request failed, or a node was lost meanwhile.
         """
         names = "AB" if len(placements) > 1 else ("",)
-        sides = [_Side(name, placement) for name, placement in zip(names, placements, strict=True)]
+        return self._alternate([_Side(name, placement) for name, placement in zip(names, placements, strict=True)])
+
+    def of_mesh(self) -> list[Report]:
+        """One report for the model's node alone, and one with the help of idle nodes. Raises as `of` does."""
+        placement = self.bench.ready(Need.of(self.points), None)["placement"]
+        if len(placement["seats"]) > 1 or placement.get("is_fixed"):
+            raise BadInput(
+                f"{self.bench.model} is split or was placed by hand, so idle nodes do not help it",
+                do="measure it without --mesh, or unload it first if it fits one node",
+            )
+        return self._alternate([_Side("A", placement), _Side("B", placement, uses_mesh=True)])
+
+    def _alternate(self, sides: Sequence[_Side]) -> list[Report]:
         for turn in range(self.repeats):
             for side in sides if turn % 2 == 0 else reversed(sides):
                 self._visit(side, turn)
@@ -85,23 +99,26 @@ class Measurement:
         for point in self.points:
             progress = f"{side.name} {point.label} · run {turn + 1} of {self.repeats}".strip()
             if point not in side.predictions:
-                side.predictions[point] = predicted(self.bench.agent, placement, point)
+                side.predictions[point] = (
+                    ({}, False) if side.uses_mesh else predicted(self.bench.agent, placement, point)
+                )
             if point not in self._warm:
                 self.tell(f"{progress} · warming up")
                 short = Point(point.prompt_tokens, min(point.output_tokens, WARM_UP_TOKENS), point.concurrency)
-                self._run(instance, short, side.name, "warm-up", turn)
+                self._run(instance, short, side, "warm-up", turn)
             self.tell(progress)
-            side.runs.setdefault(point, []).append(figures_of(self._run(instance, point, side.name, "run", turn)))
+            side.runs.setdefault(point, []).append(figures_of(self._run(instance, point, side, "run", turn)))
             if point not in self._warm:
                 self._warm.add(point)
                 grown_at = time.monotonic()
         if turn == self.repeats - 1:
             side.memory = self._memory(instance, grown_at)
 
-    def _run(self, instance: Any, point: Point, *names: str | int) -> list[MeasuredAnswer]:
+    def _run(self, instance: Any, point: Point, side: _Side, *names: str | int) -> list[MeasuredAnswer]:
         agent = self.bench.agent
-        seeds = [seed_of(self.seed, point.label, *names, request) for request in range(point.concurrency)]
-        answers = ask_at_once(agent.url, agent.api_key, self.bench.model, point, seeds)
+        seed = secrets.randbits(32) if side.uses_mesh else self.seed  # a repeated prompt would hit the prefix cache
+        seeds = [seed_of(seed, point.label, side.name, *names, request) for request in range(point.concurrency)]
+        answers = ask_at_once(agent.url, agent.api_key, self.bench.model, point, seeds, mesh=side.uses_mesh)
         now = get(agent.url, agent.api_key, f"/instance/{instance['instance_id']}")
         if _identity(now) != _identity(instance):
             raise PeerLost(

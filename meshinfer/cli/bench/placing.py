@@ -74,13 +74,18 @@ class Workbench:
     """The user's `engine_wishes`."""
 
     def ready(self, need: Need, placement: Placement | None) -> Any:
-        """The only instance of the model, ready: as `placement` says, or any that meets `need`.
+        """The only instance of the model besides extra ones, ready: as `placement` says, or any that meets `need`.
 
         Raises:
             Refused: another instance has to be replaced, and is serving requests.
             MeshinferError: it cannot be placed, and what runs stays; or it cannot be loaded.
         """
-        running = instances_of(self.agent.url, self.agent.api_key, self.model)
+        extras = get(self.agent.url, self.agent.api_key, "/instance").get("extra_ids", ())
+        running = [
+            each
+            for each in instances_of(self.agent.url, self.agent.api_key, self.model)
+            if each["instance_id"] not in extras
+        ]
         if len(running) == 1 and _suits(running[0]["placement"], need, placement, self.engines):
             return wait_ready(self.agent.url, self.agent.api_key, running[0]["instance_id"], self.tell, LOAD_SECONDS)
         if not self._placed:

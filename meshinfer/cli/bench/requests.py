@@ -41,25 +41,31 @@ def check_version(url: str, api_key: str) -> None:
         answer_of(response, url)
 
 
-def ask_at_once(url: str, api_key: str, model: str, point: Point, seeds: Sequence[int]) -> list[MeasuredAnswer]:
-    """The responses of one run: a request for each seed, which also makes its prompt.
+def ask_at_once(
+    url: str, api_key: str, model: str, point: Point, seeds: Sequence[int], *, mesh: bool = False
+) -> list[MeasuredAnswer]:
+    """The responses of one run: a request for each seed, which also makes its prompt. With `mesh`, idle nodes may help.
 
     Raises:
         MeshinferError: a request failed; the others are cancelled.
     """
     try:
-        return trio.run(partial(_ask_all, url, api_key, model, point, seeds))
+        return trio.run(
+            partial(_ask_all, url, api_key, {"model": model} | ({"mesh": True} if mesh else {}), point, seeds)
+        )
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt):
             raise KeyboardInterrupt from None
         raise (only_error_in(group) or group) from None
 
 
-async def _ask_all(url: str, api_key: str, model: str, point: Point, seeds: Sequence[int]) -> list[MeasuredAnswer]:
+async def _ask_all(
+    url: str, api_key: str, fields: dict[str, Any], point: Point, seeds: Sequence[int]
+) -> list[MeasuredAnswer]:
     answers: list[MeasuredAnswer] = []
 
     async def ask(client: httpx.AsyncClient, seed: int) -> None:
-        answers.append(await _ask(client, url, model, point, seed))
+        answers.append(await _ask(client, url, fields, point, seed))
 
     limits = httpx.Limits(max_connections=None)
     async with (
@@ -71,9 +77,9 @@ async def _ask_all(url: str, api_key: str, model: str, point: Point, seeds: Sequ
     return answers
 
 
-async def _ask(client: httpx.AsyncClient, url: str, model: str, point: Point, seed: int) -> MeasuredAnswer:
+async def _ask(client: httpx.AsyncClient, url: str, fields: dict[str, Any], point: Point, seed: int) -> MeasuredAnswer:
     body = {
-        "model": model,
+        **fields,
         "prompt_tokens": point.prompt_tokens,
         "output_tokens": point.output_tokens,
         "seed": seed,

@@ -67,7 +67,9 @@ class GraphWindow:
             ggml.bind(leaf, self._buffer, self.input.ctypes.data)
             ggml.add_to_graph(graph.graph, leaf)
             make_copy_of(entry, leaf)
-        drop_nodes(graph, ~needed & (graph.rows["op"] != _NONE))
+        dropped, is_leaf = ~needed & (graph.rows["flags"] & ggml.INPUT_FLAG == 0), graph.rows["op"] == _NONE
+        graph.rows["flags"][dropped & is_leaf] |= ggml.INPUT_FLAG  # a leaf that no node reads would get no device
+        drop_nodes(graph, dropped)
         if self.has_exit:
             ggml.keep_as_output(self._exit)
         self._tokens = tokens

@@ -12,6 +12,7 @@ from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.mlx.cache_entry import as_entry
 from meshinfer.engine.mlx.kv_export import export_payloads, import_chain, layout_of, lazily_filled
 from meshinfer.engine.mlx.memory import reporting_out_of_memory
+from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 from meshinfer.wire.frames import Tensor
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class MlxLayerPrefill:
             except BadInput as error:
                 raise ProtocolError(str(error)) from error
             outputs = () if part.is_last else outputs  # lazy logits save the LM head
+            if isinstance(stepper.mtp, MlxMtpHead):
+                stepper.mtp.skip_call()
             mx.eval(outputs, part.state_arrays(cache))
         self._entry.length += len(token_ids)
         mx.clear_cache()

@@ -81,6 +81,10 @@ class MlxMtpHead:
 
         return [(norm, override_call(norm, normed)), (model, override_call(model, logits))]
 
+    def skip_call(self) -> None:
+        """The model was called outside a step. Its lazy output would keep that call's arrays alive."""
+        self._normed = None
+
     def release(self) -> None:
         """Restore the model. No step may be captured or ahead."""
         while self._classes:

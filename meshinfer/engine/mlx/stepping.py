@@ -244,6 +244,7 @@ class Stepper(PipelineStage):
         return entry
 
     def prefill_layers(self, layers: range, tokens: int) -> MlxLayerPrefill:
+        self._count_cache_sizes()  # a standby has run no step
         self.sessions.evict_to_fit(further_bytes=self.sessions.cache_bytes(tokens))
         return MlxLayerPrefill(self, layers)
 

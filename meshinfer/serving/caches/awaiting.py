@@ -41,9 +41,18 @@ class BlockWaits:
         """For each instance: an epoch, and the seats that have finished fetching in it."""
 
     async def for_session(
-        self, instance: Instance, token_ids: Sequence[int], before: Instance | None, waiting: Callable[[], None]
+        self,
+        instance: Instance,
+        token_ids: Sequence[int],
+        before: Instance | None,
+        waiting: Callable[[], None],
+        *,
+        has_moved: bool = False,
     ) -> None:
-        """Wait for the blocks of a session that is about to open. `before` is the instance that it ran on, if any."""
+        """Wait for the blocks of a session that is about to open. `before` is the instance that it ran on, if any.
+
+        With `has_moved`, another instance has more of its conversation, so settled seats fetch too.
+        """
         if len(token_ids) <= BLOCK_TOKENS:
             return
         epoch, settled = self._settled.get(instance.instance_id, (None, set[int]()))
@@ -52,9 +61,10 @@ class BlockWaits:
             self._settled = {key: each for key, each in self._settled.items() if key in present}
             _, settled = self._settled[instance.instance_id] = instance.epoch, set[int]()
         placement = instance.placement
-        seats = _new_seats(before.placement, placement) if before else set(range(len(placement.seats))) - settled
+        fetching = {index for index in range(len(placement.seats)) if has_moved or index not in settled}
+        seats = _new_seats(before.placement, placement) if before else fetching
         if seats:
-            awaited: Awaited = "resumed" if before else "prompt"
+            awaited: Awaited = "resumed" if before or has_moved else "prompt"
             settled |= await self._wait(placement, seats, awaited, ConversationDigests.of(token_ids), waiting)
 
     async def for_move(self, old: Placement, new: Placement) -> None:

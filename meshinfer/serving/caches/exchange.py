@@ -2,6 +2,7 @@
 
     list    a long poll for the entries after a cursor
     fetch   over a direct channel between the two transfer processes (`models.transfer.blocks`)
+    copy    a fetch that a third node orders, which knows the blocks without a list
 
 Blocks come in control messages instead if they are small, if no channel can be dialled, and in simulations.
 """
@@ -20,7 +21,7 @@ from itertools import count
 
 import trio
 
-from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, ProtocolError, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
@@ -47,6 +48,7 @@ from meshinfer.wire.blocks import (
     BLOCK_CHUNK,
     CHUNK_BYTES,
     LIST_BLOCKS,
+    MAX_BLOCK_BYTES,
     MAX_KINDS,
     MAX_LISTED,
     OFFER_BLOCKS,
@@ -61,6 +63,7 @@ from meshinfer.wire.blocks import (
 )
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ChannelOffer
+from meshinfer.wire.prefill import COPY_BLOCKS, CopyBlocks
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +81,8 @@ FIRST_REDIAL_SECONDS = 5.0
 MOST_PACKED = 2
 """Blocks that stay in memory between the control messages that carry them."""
 SILENCE_POLL_SECONDS = 0.1
+LONGEST_COPY_SECONDS = 120.0
+"""No call lasts longer. The caller of `copy` has a deadline of its own."""
 
 
 async def unless_silent(this_node: ThisNode, node_id: NodeId, call: Callable[[], Awaitable[None]]) -> None:
@@ -110,6 +115,7 @@ class BlockExchange:
         this_node.transport.serve(LIST_BLOCKS, self._on_list)
         this_node.transport.serve(OFFER_BLOCKS, self._on_offer)
         this_node.transport.serve(BLOCK_CHUNK, self._on_chunk)
+        this_node.transport.serve(COPY_BLOCKS, self._on_copy)
 
     # --- serving --------------------------------------------------------------------------------
 
@@ -222,6 +228,35 @@ class BlockExchange:
             if outcomes[-1] == "refused":
                 break
         return tuple(outcomes)
+
+    async def copy(self, target: NodeId, request: CopyBlocks) -> None:
+        """Have `target`, which may be this node, fetch blocks. Raises MeshinferError unless it then has their chain."""
+        if target == self._node.node_id:
+            await self._copy_here(request)
+        else:
+            await self._node.mesh.call(target, COPY_BLOCKS, encode(request), LONGEST_COPY_SECONDS)
+
+    async def _on_copy(self, _peer: NodeId, payload: bytes) -> bytes:
+        await self._copy_here(decode(CopyBlocks, payload))
+        return b""
+
+    async def _copy_here(self, request: CopyBlocks) -> None:
+        store, kind = self._store, request.kind
+
+        def missing() -> Batch:
+            parts = (each for each in request.parts if not store.has(kind, each[0].name, each[0].layers))
+            blocks = tuple(WantedBlock(part, MAX_BLOCK_BYTES, store.clock(), series) for part, series in parts)
+            return Batch(kind, blocks, store.cleared_at(kind.model_id))
+
+        batch: Batch = await self._node.in_thread(missing)
+        while batch.blocks:
+            if not self.may_fetch_from(request.source):
+                raise PeerLost(f"{self._node.called(request.source)} has other rules for the prefix cache")
+            outcomes = await self.fetch(request.source, batch, 1.0)
+            for block, outcome in zip(batch.blocks, outcomes, strict=False):
+                if outcome != "stored" and not block.series:  # a later rolling snapshot may have replaced it
+                    raise NoRoom(f"a block of the prefix cache was {outcome}")
+            batch = replace(batch, blocks=batch.blocks[len(outcomes) :])
 
     async def _fetch_directly(
         self, process: PieceProcess, number: int, node_id: NodeId, batch: Batch, network_share: float

@@ -1,8 +1,9 @@
 """Scales the number of a model's instances with demand.
 
     requests queue, and the model fits again on other nodes    another instance is placed, but not on far slower nodes
-    that instance has been idle for a minute                   it is freed
+    that instance is split, and has been idle for a minute     it is freed
     an extra instance of an embedder has been, too              it is freed, by its own node
+    one of a language model (`request_routing`) is idle        the same, later; at once if memory is short, or on battery
     a model has been idle for the `--keep-alive` of a node     it is unloaded, unless a node pins it
     … or for as long as the latest request that said so
     a pull has replaced the weights of an idle instance        it is freed
@@ -45,6 +46,8 @@ RETRY_SECONDS = 30.0
 CALL_SECONDS = 2.0
 SPARE_SECONDS = 60.0
 """How long an additional instance may be idle. Raising it keeps the memory from other models."""
+EXTRA_SECONDS = 600.0
+"""The same for an extra instance of a language model, whose memory any model may take. Coding agents pause for minutes."""
 
 
 class Demand:
@@ -118,8 +121,11 @@ class Demand:
         idle_seconds = self._planner.idle_seconds(instance.instance_id)
         if idle_seconds is None or (instance.placement.embedder and idle_seconds < LOOK_SECONDS):  # between batches
             return False
+        own = self._this_node.own_card()
+        is_wanted_back = own.on_battery or own.memory_promised_bytes > own.memory_usable_bytes
+        spare_seconds = SPARE_SECONDS if instance.placement.embedder else 0.0 if is_wanted_back else EXTRA_SECONDS
         if self._this_node.is_outdated(instance) or (
-            idle_seconds >= SPARE_SECONDS and self._planner.is_extra(instance)
+            idle_seconds >= spare_seconds and self._planner.is_extra(instance)
         ):
             return True
         cards = self._this_node.mesh.topology().by_id
@@ -148,6 +154,7 @@ class Demand:
         placement = crowded.placement
         replicas = (each.placement for each in instances if each.placement.model_id == placement.model_id)
         used = {node for each in replicas for node in each.node_ids}
+        used |= {card.node_id for card in self._this_node.mesh.topology().nodes if card.on_battery}
         if self._this_node.staying() <= used:
             return
         workload = Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)
@@ -169,6 +176,8 @@ class Demand:
     async def _free_when_spare(self, instance_id: InstanceId) -> None:
         node = self._this_node
         while instance := node.instance(instance_id):
+            if self._planner.is_extra(instance):  # its own node frees it
+                return
             idle_seconds = await self._planner.eviction.idle_seconds(instance)
             ready = (each for each in node.instances() if each.state == "ready" and each.instance_id != instance_id)
             has_other = any(each.placement.model_id == instance.placement.model_id for each in ready)

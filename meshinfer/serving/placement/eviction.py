@@ -234,7 +234,7 @@ class Eviction:
         raise MemoryInUse(model_id, rivals, rivals)
 
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
-        """Evict the extra instances of embedders whose memory the best placement needs."""
+        """Evict the extra instances whose memory the best placement needs."""
         extras = [each for each in self._others(asks[0].model_id) if self._planner.is_extra(each)]
         for ask in asks if extras and asks[0].placement is None else ():
             preview = await self._planner.preview(
@@ -479,7 +479,9 @@ class Eviction:
             seconds, own = self._planner.idle_seconds(ref.instance_id), self._this_node.instance(ref.instance_id)
             if own is None or not self._planner.stand_ins(own):
                 return seconds
-            return EXTRA_IDLE_SECONDS if self._planner.is_extra(own) else seconds or 0.0
+            if self._planner.is_extra(own):
+                return EXTRA_IDLE_SECONDS
+            return seconds or 0.0 if own.placement.embedder else seconds
 
         with trio.move_on_after(SETTLE_SECONDS):
             await wait_until(lambda: idle_seconds() is not None, POLL_SECONDS)

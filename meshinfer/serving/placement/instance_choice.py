@@ -1,4 +1,7 @@
-"""Chooses among the instances of a model for a request: it prefers one that is ready, has the prompt cached, or is least busy."""
+"""Finds an instance that can serve a request: one that is ready, has the prompt cached, or is least busy.
+
+`request_routing` then compares the ready ones by their predicted times.
+"""
 
 from __future__ import annotations
 
@@ -53,10 +56,6 @@ class InstanceChoice:
         finally:
             self._requests[instance.instance_id] -= 1
             self._tokens[instance.instance_id] -= tokens
-
-    def requests_at(self, instance_id: InstanceId) -> int:
-        """The number of this node's requests that run or wait at an instance."""
-        return self._requests[instance_id]
 
     def pool_wanted(self, instance: Instance, tokens: int) -> int:
         """The pool with which a session of `tokens` runs beside this node's others, if there is a slot for it."""
@@ -127,7 +126,7 @@ class WarmInstances:
 
     def __init__(self) -> None:
         self._instances: OrderedDict[int, tuple[InstanceId, ...]] = OrderedDict()
-        """Keyed by the digest of a prompt prefix, least recently used first. The latest instance of each is its last."""
+        """Keyed by the digest of a prompt prefix, least recently used first. Its latest instance comes last."""
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
         """Call this when `instance_id` has prefilled these tokens."""
@@ -147,10 +146,12 @@ class WarmInstances:
             found = self._instances[prefix][-1]
         return found
 
-    def cached_tokens(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> int:
-        """The length of the prefix of these tokens that the instance has computed, or is computing, in whole blocks."""
-        held = (instance_id in self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids))
-        return BLOCK_TOKENS * sum(takewhile(bool, held))
+    def cached_tokens(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId | None = None) -> int:
+        """The longest prefix of these tokens that an instance has prefilled. None stands for any."""
+        holders = (self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids))
+        return BLOCK_TOKENS * sum(
+            1 for _ in takewhile(lambda each: instance_id in each if instance_id else each, holders)
+        )
 
 
 def _prefixes(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:

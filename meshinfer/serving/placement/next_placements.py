@@ -20,6 +20,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan_for, validate_placement
 from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.recent_requests import for_recent_requests
 from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
@@ -181,8 +182,12 @@ class NextPlacements:
             topology, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk, running=kept
         )
 
+        origins = self._this_node.mesh.topology()
+
         def plan_on(nodes: Topology) -> Preview:
-            return plan_for(replace(query, topology=nodes))
+            return for_recent_requests(
+                lambda each: plan_for(replace(query, topology=nodes, workload=each)), workload, origins, card.model_id
+            )
 
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)

@@ -79,7 +79,7 @@ class PlannerClient:
         self._local_planner = planner
         self.choice = InstanceChoice(this_node, planner.is_deleted)
         self.is_deleted, self.is_extra, self.idle_seconds = planner.is_deleted, planner.is_extra, planner.idle_seconds
-        self.node_waits = planner.node_waits
+        self.stand_ins, self.node_waits = planner.stand_ins, planner.node_waits
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)

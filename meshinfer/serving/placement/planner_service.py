@@ -48,7 +48,7 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
-from meshinfer.serving.instances import Instance, keeping_order
+from meshinfer.serving.instances import Instance, can_stand_in, is_extra_among
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
     Candidates,
@@ -197,20 +197,14 @@ class PlannerService:
         return self._seats.idle_seconds(instance_id)
 
     def stand_ins(self, instance: Instance) -> list[Instance]:
-        """The instances that take over the work of an embedder's instance at once. None if a user chose its node."""
-        placement, node = instance.placement, self._this_node
-        if not placement.embedder or placement.is_fixed:
-            return []
-        return [
-            each
-            for each in self._not_deleted(placement.model_id)
-            if each.instance_id != instance.instance_id and each.placement.model_digest == placement.model_digest
-            if each.state == "ready" and node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)
-        ]
+        """The usable instances that `can_stand_in` for it."""
+        node = self._this_node
+        able = (each for each in self._not_deleted(instance.placement.model_id) if can_stand_in(each, instance))
+        return [each for each in able if node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)]
 
     def is_extra(self, instance: Instance) -> bool:
-        """Whether it is an embedder's instance that only adds speed."""
-        return any(keeping_order(each) < keeping_order(instance) for each in self.stand_ins(instance))
+        """Whether the instance only adds speed."""
+        return is_extra_among(instance, self.stand_ins(instance))
 
     def is_unloaded(self, instance: Instance | Placed) -> bool:
         """Whether a user has deleted `instance`."""
@@ -241,7 +235,11 @@ class PlannerService:
         await self._await_link_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
             old = self._this_node.instance(instance.instance_id, instance.epoch)
-            if old and old.state == "broken" and not self.stand_ins(old):
+            if (
+                old
+                and old.state == "broken"
+                and not (self.stand_ins(old) if old.placement.embedder else self.is_extra(old))
+            ):
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
                 ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
                 await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)
@@ -367,8 +365,12 @@ class PlannerService:
             NoRoom, BadInput: it cannot be placed, even without `running`. Running instances are unaffected.
         """
         first, *others = running
+        if (
+            ask.placement and ask.least_pool_tokens
+        ):  # a pool that grows on its own seats needs no other instance's memory
+            others = [each for each in others if not self.is_extra(each)]
         card = await self._card_for(ask)
-        freed = tuple(each.instance_id for each in running)
+        freed = tuple(each.instance_id for each in (first, *others))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             return await self._candidates.best_first(ask, card, first.instance_id, None, silent, freed)
@@ -535,16 +537,18 @@ class PlannerService:
     def _usable_instance(self, ask: Place) -> Instance | None:
         """An instance in the view that satisfies `ask` and is not broken."""
         for instance in self._not_deleted(ask.model_id):
-            is_usable = self._this_node.is_usable(instance, ask.out_of_reach)
+            is_usable = self._this_node.is_usable(instance, ask.out_of_reach) and not (
+                ask.replaces and self.is_extra(instance)
+            )
             if is_usable and satisfies(instance.placement, ask) and not self._this_node.is_outdated(instance):
                 return instance
         return None
 
     def replaceable(self, model_id: ModelId) -> list[Instance]:
-        """The model's usable instances, the one with most sessions first. Of the others, only those without sessions."""
+        """The model's usable instances, the one with most sessions first. Of the others, only idle and extra ones."""
         usable = [each for each in self._not_deleted(model_id) if self._this_node.is_usable(each)]
-        usable.sort(key=lambda each: -each.sessions)
-        return usable[:1] + [each for each in usable[1:] if not each.sessions]
+        usable.sort(key=lambda each: (self.is_extra(each), -each.sessions))
+        return usable[:1] + [each for each in usable[1:] if not each.sessions or self.is_extra(each)]
 
     def _not_deleted(self, model_id: ModelId) -> list[Instance]:
         """The model's instances in the view, without deleted ones: an old repair may still appear there for a while."""

@@ -1,7 +1,8 @@
 """Moves an instance that runs far slower than another placement of it would.
 
 Nodes correct their cards by what their runners measure (`serving.machine.throttling`). While an instance has sessions, its
-elected planner predicts it again from these cards and compares it with the best other placement. It moves the instance when
+elected planner predicts it again from these cards, for the sizes of recent requests, and compares it with the best other
+placement. It moves the instance when
 
 - that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report, and
 - sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem. The cost includes
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import fsum
 
 import trio
@@ -27,9 +28,11 @@ from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.engines import MLX_ALONE
 from meshinfer.planning.measured import has_device_speeds, has_speeds
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.recent_requests import typical_sizes
 from meshinfer.planning.repair import uses_any
 from meshinfer.planning.restore import cache_move_seconds
 from meshinfer.planning.workload import Constraints, Workload
@@ -44,6 +47,8 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 2.0
 LEAST_GAIN = 1.5
 """Probes of equal machines differ by a factor of up to 1.3. Raising it prevents moves that would only rebalance layers."""
+LEAST_PREFILL_GAIN = 1.2
+"""The same for a pipeline that mostly prefills. Its slowest stage decides, so a few layers make this difference."""
 MOVE_SECONDS = 10.0
 """Cost of a move besides bringing files and KV caches: loading layers, and the pause. It doubles with each move."""
 CALM_SECONDS = 3600.0
@@ -72,8 +77,16 @@ class Patience:
         return True
 
 
+def _waits_for_prompts(running: Prediction) -> bool:
+    """Whether a measured pipeline spends most of its time on prompts of several chunks. Decode steps say little about that."""
+    is_long = running.prompt_tokens > PREFILL_CHUNK_TOKENS and 2 * running.ttft_seconds > running.request_seconds
+    return is_long and len(running.stages) > 1 and not any(stage.assumed for stage in running.stages)
+
+
 def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
     """How many times as fast `other` is. Assumed speeds are slow on purpose, so the measured steps must confirm it."""
+    if _waits_for_prompts(running):
+        return running.objective_seconds / other.objective_seconds
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
     stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
     all_reduces = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
@@ -125,6 +138,7 @@ class SlowPlacements:
             and node.node_id in possible_planners(node, instance.placement.model_id)
             and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it
             and node.is_usable(instance)
+            and not self._planner.is_extra(instance)
             and not node.mesh.is_resuming()
             and next(loaded_ahead(instance.instance_id, node.mesh.topology()), None) is None
         )
@@ -133,7 +147,8 @@ class SlowPlacements:
         now, cards = trio.current_time(), self._this_node.mesh.topology().by_id
         own = (cards[node] for node in instance.placement.node_ids if node in cards)
         measured = {card.node_id for card in cards.values() if card.speeds}
-        speeds = measured, [(card.speeds, card.devices, card.slowdown) for card in own]
+        sizes = typical_sizes(self._this_node.mesh.topology(), instance.placement.model_id)
+        speeds = measured, sizes, [(card.speeds, card.devices, card.slowdown) for card in own]
         before, planned_at = self._found_best.get(instance.instance_id, (None, now))
         if speeds == before and now < planned_at + PLAN_SECONDS:
             return
@@ -179,6 +194,9 @@ class SlowPlacements:
         workload = Workload(placement.context_tokens, placement.concurrency, images=placement.vision)
         constraints = Constraints.like(placement)
         preview = await self._candidates.preview(topology.without(left_out), card, workload, constraints)
+        if not (preview.plans and (assumed := preview.plans[0].prediction)):
+            return None
+        workload = replace(workload, prompt_tokens=assumed.prompt_tokens, output_tokens=assumed.output_tokens)
         running = predict_placement(placement, topology, card, workload)
         gains = [
             (each, gain(instance, running, each.prediction))
@@ -186,7 +204,11 @@ class SlowPlacements:
             if each.prediction and each.placement != placement and not uses_any(each.placement, topology.blocked)
             if each.placement.engines == MLX_ALONE or is_measured(topology, each.placement)
         ]
-        clear = [(each, times) for each, times in gains if times >= LEAST_GAIN]
+        clear = [
+            (each, times)
+            for each, times in gains
+            if times >= (LEAST_PREFILL_GAIN if _waits_for_prompts(running) else LEAST_GAIN)
+        ]
         if not clear:
             return None
         tokens = max((report.cached_tokens for report in instance.reports if report), default=0)

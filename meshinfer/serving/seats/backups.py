@@ -20,11 +20,12 @@ from functools import partial
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import NodeId
+from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.memory import seat_memory, with_usable
 from meshinfer.planning.repair import taken_over, with_warm_seats
 from meshinfer.planning.replicas import backup_node, uses_blocks
+from meshinfer.planning.shared_prefill import HEADROOM
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
@@ -46,8 +47,6 @@ NO_ROOM_SECONDS = 10.0
 BACK_OFF_SECONDS = 60.0
 """Delay after a standby has lost its memory or has failed. It doubles each time, up to `LONGEST_BACK_OFF_SECONDS`."""
 LONGEST_BACK_OFF_SECONDS = 3600.0
-HEADROOM = 0.1
-"""Share of the usable memory that a new standby leaves free: twice the smallest change that a node announces."""
 BATTERY_SECONDS = 30.0
 MAX_BACKUPS = 64
 """As many as a card can name."""
@@ -123,6 +122,7 @@ class Backups:
         self._ledger = ledger
         self._perform = perform
         self._backups: dict[SeatKey, Backup] = {}
+        self._deciding = trio.Lock()
         self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
         self._battery_read_at = -math.inf
@@ -133,9 +133,10 @@ class Backups:
             while True:
                 self.announce()
                 await sleep_to_tick(LOOK_SECONDS)
-                await self._announce_battery()
-                await self._follow_view()
-                await self._keep_standbys()
+                await self._follow_battery()
+                async with self._deciding:
+                    await self._follow_view()
+                    await self._keep_standbys()
 
     def announce(self) -> None:
         """Put the backups on this node's card, with the state of their standbys."""
@@ -155,13 +156,15 @@ class Backups:
         if reports != self._this_node.own_card().backups:
             self._this_node.announce(backups=reports)
 
-    async def _announce_battery(self) -> None:
-        if trio.current_time() >= self._battery_read_at + BATTERY_SECONDS:
-            self._battery_read_at = trio.current_time()
-            battery: Battery | None = await self._this_node.in_thread(self.read_battery)
-            on_battery = battery is not None and not battery.plugged_in
-            if on_battery != self._this_node.own_card().on_battery:
-                self._this_node.announce(on_battery=on_battery)
+    async def start_now(self, instance_id: InstanceId) -> bool:
+        """Start the standby of a whole instance before its time, because a shared prefill can use it. False if there is none."""
+        key = SeatKey.of_standby(instance_id, 0)
+        async with self._deciding:
+            backup = self._backups.get(key)
+            if backup is None or backup.has_started or backup.back_offs or self._has_whole(backup.placement):
+                return False
+            await self._start(key, backup)
+            return backup.has_started
 
     async def _give_way(self) -> None:
         """End standbys as soon as the usable memory on this node's card no longer covers them."""
@@ -184,8 +187,17 @@ class Backups:
             return
         after = await this_node.in_thread(partial(next_backups, before, this_node.node_id, instances, topology, now))
         self._backups = after
-        outdated = [key for key in self._ledger.standbys() if not (key in after and after[key].has_started)]
+        own = (key for key, seat in self._ledger.standbys().items() if seat.role == "standby")
+        outdated = [key for key in own if not (key in after and after[key].has_started)]
         await self._end(outdated, "this node is no longer its backup")
+
+    async def _follow_battery(self) -> None:
+        now, own = trio.current_time(), self._this_node.own_card()
+        if now >= self._battery_read_at + BATTERY_SECONDS and len(self._this_node.mesh.topology().nodes) > 1:
+            battery: Battery | None = await self._this_node.in_thread(self.read_battery)
+            self._battery_read_at = now
+            if own.on_battery != (battery is not None and not battery.plugged_in):
+                self._this_node.announce(on_battery=not own.on_battery)
 
     async def _keep_standbys(self) -> None:
         if not self._backups or not self._this_node.settings.standby:
@@ -196,7 +208,9 @@ class Backups:
             return
         standbys = self._ledger.standbys()
         for key, backup in self._backups.items():
-            if backup.has_started and key not in standbys:
+            if key not in standbys and self._has_whole(backup.placement):
+                backup.has_started, backup.not_before = False, now + SETTLE_SECONDS
+            elif backup.has_started and key not in standbys:
                 backup.back_off(now)
         for key, backup in self._backups.items():
             if self._may_start(key, backup, now):
@@ -205,6 +219,14 @@ class Backups:
                     await self._start(key, backup)
                 except MeshinferError as error:  # the model's card is unavailable
                     log.debug("no standby for seat %s: %s", key, error)
+
+    def _has_whole(self, placement: Placement) -> bool:
+        """Whether a runner here has all layers of a model that runs on one node, so that a standby would be a second copy."""
+        held = (each.placement for each in self._ledger.running_seats())
+        return len(placement.seats) == 1 and any(
+            len(each.seats) == 1 and each.model_digest == placement.model_digest and each.model_id == placement.model_id
+            for each in held
+        )
 
     def _may_start(self, key: SeatKey, backup: Backup, now: float) -> bool:
         placement, seat = backup.placement, backup.seat

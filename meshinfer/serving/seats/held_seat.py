@@ -23,7 +23,8 @@ from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Loaded
 
 STANDBY = -1
 """The epoch in the key of a standby."""
-_ROLE_OF_EPOCH: Mapping[int, SeatRole] = {STANDBY: "standby", AHEAD: "ahead"}
+HELPING = -2
+_ROLE_OF_EPOCH: Mapping[int, SeatRole] = {HELPING: "helping", STANDBY: "standby", AHEAD: "ahead"}
 
 FAILED_LINGER_SECONDS = 5.0
 """How long a failed seat is announced: longer than a quiet node waits before it repeats its card (4 s in a small mesh),
@@ -46,7 +47,7 @@ change."""
 class SeatKey:
     """Identifies a seat of this node: instance, epoch and position in the placement.
 
-    A seat that belongs to no epoch has `AHEAD` or `STANDBY` in its place. The ledger uses its role instead.
+    A seat that belongs to no epoch has `AHEAD`, `STANDBY` or `HELPING` in its place. The ledger uses its role instead.
     """
 
     instance_id: InstanceId
@@ -56,6 +57,10 @@ class SeatKey:
     @classmethod
     def of_standby(cls, instance_id: InstanceId, seat_index: int) -> SeatKey:
         return cls(instance_id, STANDBY, seat_index)
+
+    @classmethod
+    def of_helping(cls, instance_id: InstanceId, seat_index: int) -> SeatKey:
+        return cls(instance_id, HELPING, seat_index)
 
     @property
     def first_role(self) -> SeatRole:
@@ -68,11 +73,11 @@ class SeatKey:
         return max(self.epoch, AHEAD)
 
     def precedes(self, other: SeatKey) -> bool:
-        """Whether `other` is a later seat of the same instance. The order is: standby, ahead, then the epochs."""
+        """Whether `other` is a later seat of the same instance. The order is: helping, standby, ahead, then the epochs."""
         return self.instance_id == other.instance_id and self.epoch < other.epoch
 
     def __str__(self) -> str:
-        epoch = "(standby)" if self.first_role == "standby" else f"epoch {self.epoch}"
+        epoch = f"({self.first_role})" if self.epoch < AHEAD else f"epoch {self.epoch}"
         return f"{self.seat_index} of instance {self.instance_id} {epoch}"
 
 
@@ -131,7 +136,7 @@ class HeldSeat:
     # --- events ---------------------------------------------------------------------------------
 
     def apply(self, event: SeatEvent) -> bool:
-        """Make the transition of `event`, and return whether there is one. Nothing else changes state, role or memory."""
+        """Make the transition of `event`, and return whether there is one. Nothing else changes state or role."""
         state = NEXT_STATE[self.state].get(event)
         if state is None:
             return False
@@ -154,6 +159,11 @@ class HeldSeat:
         self._follow_runner(now)
         if self.role == "ahead":
             self.lapses_at = now + AHEAD_SECONDS
+
+    def grow(self, placement: Placement, needs: Mapping[str, int]) -> None:
+        """Give a seat without a promise a larger KV pool."""
+        self.placement, self.warm_bytes = placement, needs[MAIN_POOL]
+        self.pool_bytes = {pool: size for pool, size in needs.items() if size and pool != MAIN_POOL}
 
     def cut(self, why: str, now: float) -> None:
         """Keep the layers for the next epoch. A load continues, with the same deadline for its next progress."""
@@ -308,9 +318,14 @@ class HeldSeat:
         """Factor on the time for which the runner may be silent: a runner that loads gets more."""
         return LOADING_FACTOR if self.is_loading else 1.0
 
+    @property
+    def serves_any_instance(self) -> bool:
+        """The standby of a whole model can also become a further instance of it."""
+        return self.role == "standby" and len(self.placement.seats) == 1
+
     def can_hand_over_to(self, new: HeldSeat) -> bool:
         """Whether the commit of `new` could take over this seat's runner."""
-        return self.key.precedes(new.key) and self.holds_what(new.key, new.placement)
+        return (self.key.precedes(new.key) or self.serves_any_instance) and self.holds_what(new.key, new.placement)
 
     def holds_what(self, key: SeatKey, placement: Placement) -> bool:
         """Whether the runner could serve that seat without loading anything again. The pool may have another size."""
@@ -323,7 +338,8 @@ class HeldSeat:
             has_draft = self.placement.mtp and placement.draft == self.placement.draft
         return (
             self.has_process
-            and self.key.instance_id == key.instance_id
+            and (self.key.instance_id == key.instance_id or self.serves_any_instance)
+            and self.placement.model_id == placement.model_id
             and self.placement.model_digest == placement.model_digest
             and replace(ours, engine=self.placement.engine_of(ours))
             == replace(theirs, engine=placement.engine_of(theirs))

@@ -158,7 +158,7 @@ class SeatLedger:
                 "granted",
                 do="lease first",
             )
-        older = [seat for seat in self._seats.values() if seat.key.precedes(ours[0].key)]
+        older = [seat for seat in self._seats.values() if seat.key.precedes(ours[0].key) or seat.serves_any_instance]
         rebound: list[SeatEffect] = []
         started: list[SeatEffect] = []
         for seat in ours:
@@ -234,6 +234,16 @@ class SeatLedger:
         standby = self._seats[key] = HeldSeat.leased(key, placement, needs, now)
         return [self._start(standby, now)]
 
+    def grow_standby(self, key: SeatKey, placement: Placement, needs: Mapping[str, int]) -> list[SeatEffect]:
+        """Give a standby the KV pool of `placement`, if the further memory is idle."""
+        standby = self.standbys().get(key)
+        if standby is None or any(
+            size > standby.held_in(pool) + self._budget.idle_bytes(pool) for pool, size in needs.items()
+        ):
+            return []
+        standby.grow(placement, needs)
+        return [RebindRunner(key, key, placement)]
+
     def end_standby(self, key: SeatKey, reason: str) -> list[SeatEffect]:
         """End a standby, unless a lease counts on its layers."""
         standby = self.standbys().get(key)
@@ -246,7 +256,8 @@ class SeatLedger:
         return self._make_room(seat for seat in self._seats.values() if seat.traits.is_expendable)
 
     def standbys(self) -> dict[SeatKey, HeldSeat]:
-        return {key: seat for key, seat in self._seats.items() if seat.role == "standby" and seat.runs}
+        """The expendable seats that have a runner. The ledger treats a helping seat as a standby."""
+        return {key: seat for key, seat in self._seats.items() if seat.traits.is_expendable and seat.runs}
 
     # --- messages and checks of runners ---------------------------------------------------------
 
@@ -392,7 +403,10 @@ class SeatLedger:
 
     def running(self) -> frozenset[SeatKey]:
         """Seats that have a runner, or whose runner is being started."""
-        return frozenset(seat.key for seat in self._seats.values() if seat.runs)
+        return frozenset(seat.key for seat in self.running_seats())
+
+    def running_seats(self) -> list[HeldSeat]:
+        return [seat for seat in self._seats.values() if seat.runs]
 
     # --- inside ---------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.runner_progress import offload_seconds
+from meshinfer.serving.seats.seat_states import ROLES
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
@@ -34,7 +35,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
         draft_path=str(draft_path or ""),
         working_bytes=_working_bytes(this_node, held),
         cache_path=str(this_node.block_store.directory or ""),
-        is_standby=key.first_role == "standby",
+        is_standby=ROLES[key.first_role].is_expendable,
     )
 
 
@@ -42,7 +43,13 @@ def rebind_order(this_node: ThisNode, held: HeldRunner) -> Rebind:
     """The order to continue in the seat that `held` has now."""
     key = held.key
     return Rebind(
-        key.wire_epoch, held.placement, key.seat_index, _in_flight(this_node, held), _working_bytes(this_node, held)
+        key.wire_epoch,
+        held.placement,
+        key.seat_index,
+        _in_flight(this_node, held),
+        _working_bytes(this_node, held),
+        ROLES[key.first_role].is_expendable,
+        key.instance_id,
     )
 
 

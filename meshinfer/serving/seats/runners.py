@@ -37,6 +37,7 @@ from meshinfer.serving.seats.runner_orders import load_order, rebind_order
 from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION, Runner
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
+from meshinfer.serving.seats.seat_states import ROLES
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
@@ -487,9 +488,18 @@ class SeatRunners:
 
     def pids(self) -> dict[SeatKey, int]:
         """The process ids of the seats' runners, for operators and for tests that kill runners."""
-        return {key: held.runner.pid for key, held in self._held.items() if key.first_role != "standby"}
+        return {key: held.runner.pid for key, held in self._held.items() if not ROLES[key.first_role].is_expendable}
 
     async def _find(self, key: SeatKey) -> HeldRunner | None:
+        if (
+            key.first_role == "ahead"
+        ):  # no channel leads to such a seat, so this epoch names a runner for shared prefills
+            loaded = [
+                each
+                for each in self._ledger.standbys().values()
+                if each.is_warm and each.key.instance_id == key.instance_id
+            ]
+            key = min(loaded, key=lambda each: each.role == "helping").key if loaded else key
         if key in self._starting:
             await self._starting[key].done.wait()
         return self._held.get(key) if key in self._ledger.running() else None

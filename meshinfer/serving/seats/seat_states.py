@@ -25,12 +25,13 @@ from typing import Literal
 
 from meshinfer.topology.card import SeatState
 
-SeatRole = Literal["serving", "superseded", "ahead", "standby"]
+SeatRole = Literal["serving", "superseded", "ahead", "standby", "helping"]
 """
 serving     part of an epoch of its instance
 superseded  a partition has healed and another placement has won; the seat only finishes its sessions
 ahead       loaded for the next epoch while the present one continues without it
 standby     loaded in case another node's seat is lost (`serving.seats.backups`)
+helping     loaded for the shared prefills of another node's instance (`serving.seats.helping`)
 """
 SeatEvent = Literal["commit", "loaded", "linked", "cut", "fail", "supersede", "reinstate"]
 
@@ -53,6 +54,7 @@ ROLES: Mapping[SeatRole, RoleTraits] = {
     "superseded": RoleTraits(is_announced=True, has_channels=True),
     "ahead": RoleTraits(is_promised=True, is_announced=True),
     "standby": RoleTraits(is_expendable=True),
+    "helping": RoleTraits(is_expendable=True),
 }
 
 NEXT_STATE: Mapping[SeatState, Mapping[SeatEvent, SeatState]] = {

@@ -24,6 +24,7 @@ from meshinfer.serving.instances import Instance, instances
 from meshinfer.serving.seats.backups import Backups
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, StaleEpoch
 from meshinfer.serving.seats.held_seat import SeatKey
+from meshinfer.serving.seats.helping import Helping
 from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS
 from meshinfer.serving.seats.runners import SeatRunners
@@ -107,6 +108,7 @@ class SeatService:
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
         self.backups = Backups(this_node, self._ledger, self.runners.perform)
+        self.helping = Helping(this_node, self._ledger, self.backups, self.runners.perform)
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
         self._announcements = SeatAnnouncements()
@@ -127,6 +129,7 @@ class SeatService:
             nursery.start_soon(self._watch_clock)
             nursery.start_soon(self._refresh_counters)
             nursery.start_soon(self.backups.run)
+            nursery.start_soon(self.helping.run)
 
     # --- for planners: over the network, or this node's own ---------------------------------------
 

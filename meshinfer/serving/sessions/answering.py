@@ -5,6 +5,8 @@
       ▼                             │
     grow its KV cache pool, add its vision encoder ◀── pool is full ───┐
       ▼                                                                │
+    let idle nodes share the prefill of a long prompt                  │
+      ▼                                                                │
     open a session there, with the log as its prompt, and pass its tokens on ── last token ──▶ done
 
 The log of a response has its prompt with its images, the generated ids and the seed: enough to continue on any nodes. Sampling depends
@@ -17,6 +19,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
@@ -25,12 +28,15 @@ import trio
 
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, MissingExtra, NoRoom, PeerLost, QueueFull
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.instance_choice import Begun, WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.placement.request_routing import RequestRouting, RoutedRequest
+from meshinfer.serving.prefill.sharing import PrefillSharing, SharedPrefill
 from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, FreePlaceElsewhere
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
@@ -64,11 +70,16 @@ class Answering:
     progressed: Callable[[], None] = lambda: None
     """Called for each sign of progress: of this request, or of those that it waits for."""
     waits: BlockWaits | None = None
+    routing: RequestRouting | None = None
+    sharing: PrefillSharing | None = None
 
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
         self._waits_for = ""
+        self._routed = RoutedRequest(self.request, 1)
+        self._cached_tokens = 0
         self._cache_rules = self.this_node.own_card().cache_rules
+        self._prefill = self.sharing and SharedPrefill(self.sharing, self.request, self._stores_cache)
 
     async def run(self) -> None:
         """Make attempts until the response is complete; each continues where the one before ended.
@@ -76,11 +87,18 @@ class Answering:
         Raises:
             MeshinferError: why there is no further attempt.
         """
-        if self.request.images:
-            self.request = replace(self.request, workload=replace(self.request.workload, images=True))
-        with self.planner.eviction.claim() as wait_for:
+        request, workload = self.request, self.request.workload
+        prompt_tokens = len(request.prompt_ids) if len(request.prompt_ids) > workload.prompt_tokens else 0
+        workload = replace(workload, images=workload.images or bool(request.images), first_prompt_tokens=prompt_tokens)
+        self.request = replace(request, workload=workload)
+        tracking = self.routing.tracking(self.request) if self.routing else nullcontext(self._routed)
+        with self.planner.eviction.claim() as wait_for, tracking as self._routed:
             await self._give_way()
             await self._attempt_until_done(wait_for)
+        if (
+            self.routing and request.shares_caches and request.guesses and (emitted := len(self.attempts.log.emitted))
+        ):  # not for measurements
+            self.routing.completed(request.model_id, len(request.prompt_ids) - self._cached_tokens, emitted)
 
     async def _give_way(self) -> None:
         """Wait while older requests wait for this model's memory."""
@@ -158,7 +176,7 @@ class Answering:
         model_id, images = self.request.model_id, self.request.workload.images
         is_needed = not instance.placement.serves(needed, images=images)
         wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
-        if instance.placement.serves(wanted, images=images):
+        if instance.placement.serves(wanted, images=images) or (not is_needed and self.planner.is_extra(instance)):
             return instance
         async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
             await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
@@ -172,7 +190,7 @@ class Answering:
     async def _ready_instance(self, avoid: frozenset[NodeId]) -> Instance:
         """An instance on which the request can continue, perhaps after its pool has grown."""
         request, attempts, digest = self.request, self.attempts, self.attempts.log.model_digest
-        return await self.planner.ready_instance(
+        instance = await self.planner.ready_instance(
             request.model_id,
             request.workload,
             self._waiting,
@@ -181,6 +199,9 @@ class Answering:
             Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None,
             self.warm_instances.find(request.model_id, request.prompt_ids),
         )
+        if self.routing is None or digest:  # a response that has begun stays with its KV cache
+            return instance
+        return await self.routing.route(self._routed, instance, attempts.least_tokens, avoid)
 
     def _waiting(self, sign: Waiting) -> None:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
@@ -193,7 +214,7 @@ class Answering:
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
     async def _run_on(self, instance: Instance) -> bool:
-        """Run the rest of the request on `instance`. Returns False if its pool is full before the response is complete.
+        """Run the rest of the request on `instance`. Returns False if its pool is full, or if idle nodes can now share its prefill.
 
         Raises:
             PeerLost: the instance broke; the tokens that came until then are in the log.
@@ -203,7 +224,11 @@ class Answering:
         token_log, emitted = attempts.log, len(attempts.log.emitted)
         tokens = min(attempts.tokens, instance.placement.pool_tokens)
         token_log.continue_on(instance.placement)
+        self._routed.node_ids = instance.placement.node_ids
         await self._await_blocks(instance)
+        if self._prefill and not emitted:
+            cached_tokens = self.warm_instances.cached_tokens(request.model_id, request.prompt_ids)
+            await self._prefill.run(instance, cached_tokens, self._prefilled)
         token_log.instance = instance
         channels = await self.channels.get(instance)
         session = OpenSession(
@@ -231,25 +256,37 @@ class Answering:
             if attempts.is_interrupted:
                 text = "request %s: its session is reopened in epoch %d of the instance"
                 log.info(text, request.session_id, instance.epoch)
-            self.warm_instances.remember(request.model_id, request.prompt_ids, instance.instance_id)
             reason = await self._relay(records, channels)
-            ended = True
+            ended = reason is not None
         finally:
             channels.end(request.session_id, cancel=not ended)
-        self.warm_instances.remember(request.model_id, (*request.prompt_ids, *token_log.emitted), instance.instance_id)
+            self._remember_prefix(instance)
+        if reason is None:
+            return False
         if reason == "length" and tokens < attempts.tokens:
             attempts.filled_pool()
             return False
         await self.events.send(Finished(reason, instance.placement.node_ids))
         return True
 
+    def _prefilled(self, position: int) -> None:
+        self._routed.position = position
+        self._waiting(Waiting("prefill", position / len(self.request.prompt_ids)))
+
+    def _remember_prefix(self, instance: Instance) -> None:
+        if self.request.shares_caches:
+            token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
+            self.warm_instances.remember(self.request.model_id, token_ids, instance.instance_id)
+
     async def _await_blocks(self, instance: Instance) -> None:
         """Wait while its seats fetch this conversation's KV cache from other nodes, if that is faster than computing it."""
         request, token_log = self.request, self.attempts.log
         if self.waits is not None and request.shares_caches and request.stores_cache:
             waiting = partial(self._waiting, Waiting("repairing" if self.attempts.is_interrupted else "prefill", 0.0))
+            cached = partial(self.warm_instances.cached_tokens, request.model_id, request.prompt_ids)
+            has_moved = cached() >= cached(instance.instance_id) + BLOCK_TOKENS
             await self.waits.for_session(
-                instance, (*request.prompt_ids, *token_log.emitted), token_log.instance, waiting
+                instance, (*request.prompt_ids, *token_log.emitted), token_log.instance, waiting, has_moved=has_moved
             )
 
     def _stores_cache(self) -> bool:
@@ -260,8 +297,8 @@ class Answering:
 
     async def _relay(
         self, records: trio.MemoryReceiveChannel[ReceivedRecord], channels: InstanceChannels
-    ) -> Literal["stop", "length"]:
-        """Pass tokens on until the response ends; returns why it ended."""
+    ) -> Literal["stop", "length"] | None:
+        """Pass tokens on until the response ends; returns why it ended. None if a shared prefill should take over."""
         emitted = self.attempts.log.emitted
         nodes = channels.instance.placement.node_ids
         # This node communicates with the first and the last stage; it need not reach the stages between them.
@@ -284,12 +321,14 @@ class Answering:
                 timeout, record = SILENCE_SECONDS, received[1]
                 if not (isinstance(record, Prefilled) and record.waiting):
                     poll_at = math.inf
+                    if await self._is_help_due(channels.instance, record):
+                        return None
                     continue
             else:
                 timeout = SILENCE_POLL_SECONDS
             if trio.current_time() >= poll_at and not emitted:
                 poll_at += MOVE_SECONDS
-                if self.planner.choice.has_place_elsewhere(channels.instance, images=self.request.workload.images):
+                if await self._is_faster_elsewhere(channels.instance):
                     raise FreePlaceElsewhere("another instance has a free slot")
             if received is not None:
                 continue
@@ -306,12 +345,25 @@ class Answering:
             do=_ASK_AGAIN,
         )
 
+    async def _is_faster_elsewhere(self, instance: Instance) -> bool:
+        if not self.planner.choice.has_place_elsewhere(instance, images=self.request.workload.images):
+            return False
+        return not self.routing or await self.routing.is_faster_elsewhere(
+            self._routed, instance, self.attempts.least_tokens
+        )
+
+    async def _is_help_due(self, instance: Instance, record: SessionRecord) -> bool:
+        if self._prefill is None or not isinstance(record, Prefilled) or self.attempts.log.emitted:
+            return False
+        return record.tokens > 0 and await self._prefill.is_due(instance, record.tokens)
+
     async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
         """Handle one record that `node` sent. Returns why the response ends with it, or ''."""
         match record:
             case Prefilled(waiting=True):
                 self.events.send_nowait(Waiting("queued", 0.0))
             case Prefilled(_, tokens, total):
+                self._routed.position = tokens or self._routed.position
                 self.events.send_nowait(Waiting("prefill", tokens / total if total else 1.0))
             case SessionFailed(_, code, what):
                 # "refused": the runner serves another epoch by now, so this instance is gone; or it has not noticed yet
@@ -327,13 +379,19 @@ class Answering:
                 raise kind(f"node {self.this_node.called(node)} ended the response: {what}", do=do)
             case Token():
                 if self.attempts.log.accept(record):
-                    instance = self.attempts.log.instance
-                    nodes = instance.placement.node_ids if instance else ()
-                    logprobs = record.logprob, record.top_logprobs
-                    await self.events.send(
-                        Generated(record.index, record.token_id, *logprobs, record.cached_tokens, nodes, record.drafts)
-                    )
+                    await self._pass_on(record)
                     return record.finish
             case _:
                 pass  # a reply to another kind of request
         return ""
+
+    async def _pass_on(self, token: Token) -> None:
+        instance = self.attempts.log.instance
+        cached = self._prefill.own_hit(token.cached_tokens) if self._prefill else token.cached_tokens
+        self._routed.position = len(self.request.prompt_ids) + token.index
+        if instance and token.index == 0:
+            self._cached_tokens = cached
+            self._remember_prefix(instance)
+        helpers = self._prefill.helper_ids if self._prefill else ()
+        nodes, logprobs = instance.placement.node_ids if instance else (), (token.logprob, token.top_logprobs)
+        await self.events.send(Generated(token.index, token.token_id, *logprobs, cached, nodes, token.drafts, helpers))

@@ -37,6 +37,7 @@ from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.transport.dialling import Unanswered
 from meshinfer.wire.images import Image
 from meshinfer.wire.messages import OpenChannel
+from meshinfer.wire.prefill import PrefillChunk
 from meshinfer.wire.records import (
     AskLayout,
     CancelSession,
@@ -44,6 +45,7 @@ from meshinfer.wire.records import (
     GrammarReady,
     ImageFile,
     ImageWanted,
+    OpenPrefill,
     OpenSession,
     OriginRecord,
     Prefilled,
@@ -89,7 +91,7 @@ class InstanceChannels:
         self._channels = (self._first,) if first is last else (self._first, self._last)
         self._queues: dict[SessionId, trio.MemorySendChannel[ReceivedRecord]] = {}
         """Exactly the sessions that are open on these channels."""
-        self._to_open: dict[SessionId, OpenSession | AskLayout | EmbedBatch] = {}
+        self._to_open: dict[SessionId, OpenSession | AskLayout | EmbedBatch | OpenPrefill] = {}
         """Sessions not yet sent to the first stage, in order."""
         self._grammars: dict[SessionId, UseGrammar] = {}
         """Grammars not yet sent to the last stage."""
@@ -99,6 +101,8 @@ class InstanceChannels:
         """The files of the open sessions."""
         self._wanted_files: dict[SessionId, ImageFile] = {}
         """Those not yet sent. The first stage wants one for a session at a time."""
+        self._chunks: deque[PrefillChunk] = deque()
+        """Chunks not yet sent. They are large, so they go last."""
         self._informed: dict[SessionId, list[_ToStage]] = {}
         """The stages that know of each session."""
         self._to_cancel: deque[tuple[_ToStage, SessionId]] = deque()
@@ -135,12 +139,17 @@ class InstanceChannels:
         self._has_records.set()
         return receive
 
-    def ask(self, ask: AskLayout | EmbedBatch) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+    def ask(self, ask: AskLayout | EmbedBatch | OpenPrefill) -> trio.MemoryReceiveChannel[ReceivedRecord]:
         """As `open`, for a record with one reply. The caller must `end` it too."""
         receive = self._listen(ask.session_id, 1)
         self._to_open[ask.session_id] = ask
         self._has_records.set()
         return receive
+
+    def send_chunk(self, chunk: PrefillChunk) -> None:
+        """Continue a shared prefill that was opened with `ask`. Its replies arrive on the same channel."""
+        self._chunks.append(chunk)
+        self._has_records.set()
 
     def _listen(self, session_id: SessionId, records: int) -> trio.MemoryReceiveChannel[ReceivedRecord]:
         if self.lost:
@@ -158,6 +167,7 @@ class InstanceChannels:
             self.idle_since = trio.current_time()
         for unsent in (self._grammars, self._waiting, self._to_open, self._images, self._wanted_files):
             unsent.pop(session_id, None)
+        self._chunks = deque(each for each in self._chunks if each.session_id != session_id)
         informed = self._informed.pop(session_id, [])
         if cancel and informed:
             self._to_cancel += ((stage, session_id) for stage in informed)
@@ -222,7 +232,7 @@ class InstanceChannels:
             return stage, CancelSession(session_id)
         unsent = self._grammars or self._to_open or self._wanted_files
         if not unsent:
-            return None
+            return (self._first, self._chunks.popleft()) if self._chunks else None
         session_id = next(iter(unsent))
         stage = self._last if unsent is self._grammars else self._first
         informed = self._informed.setdefault(session_id, [])

@@ -21,8 +21,10 @@ from meshinfer.base.polling import wait_until
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.embeddings.service import EmbedRequests
-from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.placement.request_routing import RequestRouting
+from meshinfer.serving.prefill.sharing import PrefillSharing
+from meshinfer.serving.prefill.stages import PrefillCalls
 from meshinfer.serving.reachability import naming_missing_paths
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
@@ -56,15 +58,21 @@ class Sessions:
     """All requests that entered the mesh through this node."""
 
     def __init__(
-        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, waits: BlockWaits | None = None
+        self,
+        this_node: ThisNode,
+        planner: PlannerClient,
+        channels: RunnerChannels,
+        waits: BlockWaits | None = None,
+        calls: PrefillCalls | None = None,
     ) -> None:
         self._this_node = this_node
         self._planner = planner
         self._channels = channels
         self._waits = waits
+        self._routing = RequestRouting(this_node, planner)
+        self._sharing = calls and PrefillSharing(calls, self._routing.busy_nodes)
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
-        self._warm_instances = WarmInstances()
         self._layouts = LayoutCache()
         self._embeddings: EmbedRequests | None = None
         self._embedding = 0
@@ -78,6 +86,9 @@ class Sessions:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._embeddings = EmbedRequests(self._this_node, self._planner, self._channels, nursery)
+            nursery.start_soon(self._routing.run)
+            if self._sharing:
+                nursery.start_soon(self._sharing.run)
             try:
                 await trio.sleep_forever()
             finally:
@@ -204,8 +215,8 @@ class Sessions:
         error: MeshinferError | None = None
         try:
             with self._limits(scope, request.deadline_seconds) as progressed:
-                parts = self._this_node, self._planner, self._channels, self._warm_instances
-                await kind(request, events, *parts, progressed, self._waits).run()
+                parts = self._this_node, self._planner, self._channels, self._routing.warm
+                await kind(request, events, *parts, progressed, self._waits, self._routing, self._sharing).run()
         except MeshinferError as failure:
             error = failure
             if request.images and isinstance(failure, BadInput):

@@ -1,0 +1,219 @@
+"""A runner's part in a shared prefill (`serving.prefill`): it computes chunks on some of its layers, and stores their blocks.
+
+The runner takes one prompt at a time, and only while it has no session. An error ends that prompt, never the runner's seat.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from meshinfer.base.errors import EngineFault, MeshinferError, NoRoom, ProtocolError, Refused
+from meshinfer.base.ids import SessionId
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock
+from meshinfer.pipeline.block_queue import BlockQueue
+from meshinfer.pipeline.channel import Channel, send_record
+from meshinfer.pipeline.snapshots import choose_snapshots
+from meshinfer.wire.images import check_ids
+from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PackedTensor, PrefillChunk, PrefillOpened
+from meshinfer.wire.records import OpenPrefill, PromptOutline, SessionFailed
+
+if TYPE_CHECKING:
+    from meshinfer.engine.interface import LayerPrefill
+    from meshinfer.pipeline.counters import RunnerCounters
+    from meshinfer.pipeline.disk_cache import DiskCache
+    from meshinfer.pipeline.nan_watch import NanWatch
+    from meshinfer.pipeline.scheduler import Scheduler
+    from meshinfer.pipeline.stage import PipelineStage
+    from meshinfer.wire.frames import Tensor
+    from meshinfer.wire.runner_control import LoadSeat
+
+log = logging.getLogger(__name__)
+
+DISK_SECONDS = 5.0
+"""Longest wait for queued blocks. Raising it lets a slow disk delay sessions."""
+MOST_CHUNKS = 32
+"""Chunks that may wait here. An origin has about one in flight for each stage."""
+
+
+@dataclass(slots=True)
+class _Prompt:
+    channel: Channel
+    session_id: SessionId
+    names: BlockNames
+    outline: PromptOutline
+    layers: range
+    disk: DiskCache
+    queue: BlockQueue
+    cleared_at: float
+    chunks: deque[PrefillChunk]
+    is_looked_up: bool = False
+    sequence: LayerPrefill | None = None
+    position: int = 0
+
+
+class PrefillWorker:
+    """Serves shared prefills on the engine thread, for one epoch."""
+
+    def __init__(self, load: LoadSeat, stage: PipelineStage, counters: RunnerCounters, watch: NanWatch | None) -> None:
+        self._load, self._stage, self._counters, self._watch = load, stage, counters, watch
+        self._prompt: _Prompt | None = None
+
+    @property
+    def has_work(self) -> bool:
+        return self._prompt is not None and (bool(self._prompt.chunks) or not self._prompt.is_looked_up)
+
+    @property
+    def is_for_own_instance(self) -> bool:
+        """Whether this runner will decode the prompt, which then counts as one of its sessions."""
+        return self._prompt is not None and self._prompt.layers.stop == self._load.placement.layer_count
+
+    def receive(self, record: OpenPrefill | PrefillChunk, channel: Channel) -> None:
+        """Queue a record. Raises ProtocolError if it is invalid."""
+        prompt, disk = self._prompt, self._stage.disk
+        if isinstance(record, PrefillChunk):
+            if prompt and (prompt.channel, prompt.session_id) == (channel, record.session_id):
+                if len(prompt.chunks) == MOST_CHUNKS:
+                    raise ProtocolError(f"more than {MOST_CHUNKS} chunks in flight")
+                prompt.chunks.append(record)
+            return
+        layers = range(record.first_layer, record.end_layer)
+        if prompt:
+            _fail(channel, record.session_id, Refused("it prefills another prompt"))
+        elif disk is None or self._stage.is_rank or not (layers and {*layers} <= {*disk.layers}):
+            _fail(channel, record.session_id, NoRoom("it cannot store blocks of these layers"))
+        else:
+            names, cleared_at = BlockNames(record.token_ids), disk.store.cleared_at(disk.kind.model_id)
+            self._prompt = _Prompt(
+                channel, record.session_id, names, record.outline, layers, disk, BlockQueue(disk), cleared_at, deque()
+            )
+
+    def cancel(self, channel: Channel, session_id: SessionId | None = None) -> None:
+        """End the prompt of this origin. Without `session_id`, its channel is lost."""
+        if (prompt := self._prompt) and prompt.channel is channel and session_id in {None, prompt.session_id}:
+            self.close()
+
+    def close(self, error: MeshinferError | None = None) -> None:
+        """Free the sequence, and send its origin the `error`."""
+        prompt, self._prompt = self._prompt, None
+        if prompt is None:
+            return
+        if error:
+            log.info("a shared prefill ends at %d tokens: %s", prompt.position, error)
+            _fail(prompt.channel, prompt.session_id, error)
+        if prompt.sequence:
+            prompt.sequence.close()
+            self._stage.release_buffers()
+        prompt.queue.wait(DISK_SECONDS)  # the session that follows looks these blocks up
+
+    def work(self, scheduler: Scheduler | None) -> bool:
+        """Handle the next record. False if it is the scheduler's turn."""
+        if (prompt := self._prompt) is None:
+            return False
+        session_tokens = sum(each.claim().tokens + 1 for each in scheduler.sessions) if scheduler else 0
+        is_crowded = session_tokens + len(prompt.names.tokens) + BLOCK_TOKENS > self._load.placement.pool_tokens
+        if session_tokens and (prompt.sequence is None or is_crowded):
+            self.close(Refused("it has sessions"))
+        if not self.has_work or (prompt.sequence is None and scheduler and scheduler.has_work):
+            return False  # ended sessions join the prefix cache first
+        try:
+            if not prompt.is_looked_up:
+                self._look_up(prompt)
+            elif prompt.sequence is None:
+                self._restore(prompt, prompt.chunks.popleft().start)
+            else:
+                self._compute(prompt, prompt.sequence, prompt.chunks.popleft(), has_sessions=session_tokens > 0)
+        except EngineFault:
+            raise  # the agent must stop offering the device
+        except (MeshinferError, MemoryError) as error:
+            self._counters.be_idle()
+            self.close(error if isinstance(error, MeshinferError) else NoRoom("it ran out of memory"))
+        return True
+
+    def _look_up(self, prompt: _Prompt) -> None:
+        stage, disk, names = self._stage, prompt.disk, prompt.names
+        check_ids(names.tokens, stage.vocab_size, (), 0, 0)
+        if stage.writer:
+            stage.writer.flush(DISK_SECONDS)
+        restorable = max(disk.store.ends(disk.kind, disk.layers, names, with_state=stage.needs_snapshots), default=0)
+        stored = max(disk.store.ends(disk.kind, prompt.layers, names, with_state=False), default=0)
+        prompt.is_looked_up, shared = True, stage.sessions.shared_length(names.tokens)
+        opened = PrefillOpened(
+            prompt.session_id,
+            disk.kind,
+            stage.needs_snapshots,
+            cached_tokens=max(restorable, stage.sessions.usable_length(names.tokens)),
+            restorable_tokens=restorable,
+            stored_tokens=stored - stored % BLOCK_TOKENS,
+            chunk_tokens=self._most_chunk_tokens(prompt),
+            pool_tokens=self._load.placement.pool_tokens,
+            snapshots=choose_snapshots(len(names.tokens) + 1, prompt.outline, (), restorable, shared),
+        )
+        send_record(prompt.channel, opened)
+
+    def _most_tokens(self, prompt: _Prompt) -> int:
+        return min(len(prompt.names.tokens), self._load.placement.pool_tokens)
+
+    def _most_chunk_tokens(self, prompt: _Prompt) -> int:
+        """Without fused attention, a chunk's scores have the memory for one context."""
+        load = self._load
+        is_fused = load.in_flight is not None and load.in_flight.fuses_attention
+        contexts = 1 if is_fused else -(-self._most_tokens(prompt) // load.placement.context_tokens)
+        return max(1, load.prefill_chunk_tokens // contexts)
+
+    def _restore(self, prompt: _Prompt, position: int) -> None:
+        counters, disk, most_tokens = self._counters, prompt.disk, self._most_tokens(prompt)
+        if position >= most_tokens:
+            raise ProtocolError(f"a prefix of {position} tokens", expected=f"fewer than {most_tokens}")
+        chain = prompt.names.chain(position, with_state=self._stage.needs_snapshots) if position else []
+
+        def blocks() -> Iterator[KvBlock]:
+            for name in chain:
+                counters.begin_step(0)
+                if (block := disk.store.read(disk.kind, name, prompt.layers)) is None:
+                    raise NoRoom(f"the block that ends at {name.end} is damaged or gone")
+                yield block
+
+        counters.begin_step(0)
+        counters.restoring_bytes = max(1, self._stage.sessions.cache_bytes(position))
+        prompt.sequence, prompt.position = self._stage.prefill_layers(prompt.layers, most_tokens), position
+        if chain:
+            prompt.sequence.restore(blocks())
+            prompt.queue.touch(chain)
+        counters.be_idle()
+
+    def _compute(self, prompt: _Prompt, sequence: LayerPrefill, chunk: PrefillChunk, *, has_sessions: bool) -> None:
+        counters, most_tokens = self._counters, self._most_tokens(prompt)
+        most_end = min(chunk.start + self._most_chunk_tokens(prompt), most_tokens)
+        if not prompt.position == chunk.start < chunk.end <= most_end:
+            raise ProtocolError(f"a chunk from {chunk.start} to {chunk.end}", expected=f"one from {prompt.position}")
+        inputs: list[Tensor] = [each.unpacked() for each in chunk.activations]
+        counters.begin_step(chunk.tokens, chunk.end)
+        outputs = sequence.prefill(prompt.names.tokens[chunk.start : chunk.end], inputs)
+        seconds, prompt.position = counters.busy_seconds, chunk.end
+        counters.be_idle()  # not `end_step`: the time of some layers is no bound for a step of all
+        counters.steps += 1
+        if self._watch:
+            self._watch.check(outputs, lambda: inputs)
+        activations = tuple(map(PackedTensor.of, outputs))
+        send_record(prompt.channel, ChunkComputed(prompt.session_id, chunk.tokens, seconds, has_sessions, activations))
+        for name, series in chunk.blocks(prompt.names):
+            _store(prompt, sequence, name, series)
+        prompt.queue.then(lambda: send_record(prompt.channel, ChunkStored(prompt.session_id)))
+
+
+def _store(prompt: _Prompt, sequence: LayerPrefill, name: BlockName, series: str) -> None:
+    if not (prompt.queue.has_room(with_state=name.with_state) or prompt.queue.wait(DISK_SECONDS)):
+        raise NoRoom("its disk is too slow")
+    if (payloads := sequence.export_block(name.end, with_state=name.with_state)) is None:
+        raise NoRoom(f"it cannot export the block that ends at {name.end}")
+    block = KvBlock(prompt.disk.kind, name, prompt.layers.start, payloads, series)
+    refusal = NoRoom("its prefix cache is full, switched off or was cleared")
+    prompt.queue.put(block, prompt.cleared_at, lambda: _fail(prompt.channel, prompt.session_id, refusal))
+
+
+def _fail(channel: Channel, session_id: SessionId, error: MeshinferError) -> None:
+    send_record(channel, SessionFailed(session_id, error.code, error.what[:2048]))

@@ -1,0 +1,132 @@
+"""Decides when the next chunk of a shared prefill starts, and when the helpers cost more time than they save. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.planning.shared_prefill import PrefillPlan
+from meshinfer.wire.prefill import PrefillChunk, SnapshotUse
+
+LAG_SECONDS = 3.0
+"""How far the copies of blocks may be behind the computation. So much work is lost with a helper, at most."""
+PATIENCE_SECONDS = 3.0
+"""How far the stages may fall behind the speed of the decoder alone. Lowering it drops helpers at a stall of the Wi-Fi."""
+ROLLING_SECONDS = 5.0
+"""Least work between two snapshots. A recurrent model continues from the latest one after a loss."""
+_ROLLING_SHARE = 0.1
+"""Share of the link's time for these snapshots."""
+_LEAST_MEASURED_CHUNKS = 2
+
+
+class PrefillFlow:
+    """The progress of all stages, counted in chunks. The last stage is the decoder.
+
+    Args:
+        snapshots: the positions of planned snapshots. None for a model that needs none.
+        restore_seconds: the time that the stages get for the cached prefix.
+    """
+
+    def __init__(
+        self,
+        session_id: SessionId,
+        plan: PrefillPlan,
+        positions: range,
+        snapshots: Collection[int] | None,
+        now: float,
+        restore_seconds: float = 0.0,
+    ) -> None:
+        self._session_id, self._plan, self._snapshots = session_id, plan, snapshots
+        self._start, self._end = positions.start, positions.stop
+        self.chunks: list[PrefillChunk] = []
+        self._seconds: list[list[float]] = [[] for _ in plan.shares]
+        """The time of each computed chunk, for each stage."""
+        self.delivered = [0] * len(plan.shares)
+        """For each stage, the chunks whose blocks are in the decoder's store."""
+        self._alone_chunk_seconds = plan.alone_seconds * plan.chunk_tokens / len(positions)
+        self._snapshot_at = now
+        self._deadline = now + self._patience_seconds + restore_seconds
+
+    @property
+    def position(self) -> int:
+        """The prefix that the decoder's store can restore."""
+        done = self.chunks[: min(self.delivered)]
+        return next((each.end for each in reversed(done) if each.snapshot or self._snapshots is None), self._start)
+
+    @property
+    def is_issued(self) -> bool:
+        """Whether the last chunk is on its way."""
+        return self._issued_end == self._end
+
+    @property
+    def is_done(self) -> bool:
+        return self.is_issued and min(self.delivered) == len(self.chunks)
+
+    @property
+    def deadline(self) -> float:
+        """When the helpers are given up. Each chunk postpones it by the time that the decoder would have needed alone."""
+        return self._deadline
+
+    @property
+    def slowest_stage(self) -> int:
+        """The helper that holds the others up."""
+        helpers, issued = range(len(self._plan.helpers)), len(self.chunks)
+        if len(self._seconds[-1]) == issued:
+            return min(helpers, key=lambda stage: self.delivered[stage])
+        counts = [issued, *map(len, self._seconds)]
+        return max(helpers, key=lambda stage: counts[stage] - counts[stage + 1])
+
+    def next_chunk(self, now: float) -> PrefillChunk | None:
+        """The chunk that the first stage gets now. None if enough are in flight."""
+        start, size, computed = self._issued_end, self._plan.chunk_tokens, self._seconds[-1]
+        is_full = len(self.chunks) - len(computed) >= len(self._seconds) + 2
+        is_ahead = sum(computed[min(self.delivered) : -1]) > LAG_SECONDS + 2 * self._plan.snapshot_seconds
+        if start == self._end or is_full or is_ahead:
+            return None
+        end = min(start - start % size + size, self._end, *(each for each in self._snapshots or () if each > start))
+        self.chunks.append(PrefillChunk(self._session_id, start, end - start, self._snapshot_use(end, now)))
+        return self.chunks[-1]
+
+    def stop(self) -> None:
+        """End with the chunks in flight. A recurrent model needs one more token, for a snapshot."""
+        needs_snapshot = self._snapshots is not None and bool(self.chunks) and not self.chunks[-1].snapshot
+        self._end = min(self._end, self._issued_end + needs_snapshot)
+
+    def pending(self, stage: int) -> PrefillChunk | None:
+        """The oldest chunk that a stage has received and not computed."""
+        received, index = len(self._seconds[stage - 1] if stage else self.chunks), len(self._seconds[stage])
+        return self.chunks[index] if index < received else None
+
+    def computed(self, stage: int, seconds: float, now: float) -> None:
+        self._seconds[stage].append(seconds)
+        if stage == len(self._seconds) - 1:
+            alone_seconds = seconds / self._plan.shares[-1]
+            self._alone_chunk_seconds = max(self._alone_chunk_seconds, alone_seconds)
+            self._deadline = min(self._deadline + alone_seconds, now + self._patience_seconds)
+
+    def slowdowns(self) -> dict[NodeId, float]:
+        """See `PrefillQuery.slowdowns`. Empty if too little was computed."""
+        count = len(self._seconds[-1])
+        *helpers, decoder = (
+            sum(own[:count]) / share for own, share in zip(self._seconds, self._plan.shares, strict=True)
+        )
+        if count < _LEAST_MEASURED_CHUNKS or not decoder:
+            return {}
+        return {seat.node_id: seconds / decoder for seat, seconds in zip(self._plan.helpers, helpers, strict=True)}
+
+    @property
+    def _issued_end(self) -> int:
+        return self.chunks[-1].end if self.chunks else self._start
+
+    @property
+    def _patience_seconds(self) -> float:
+        return PATIENCE_SECONDS + 2 * self._alone_chunk_seconds + 3 * self._plan.snapshot_seconds
+
+    def _snapshot_use(self, end: int, now: float) -> SnapshotUse:
+        if self._snapshots is None:
+            return ""
+        is_due = now - self._snapshot_at >= max(ROLLING_SECONDS, self._plan.snapshot_seconds / _ROLLING_SHARE)
+        if not (is_due or end == self._end or end in self._snapshots):
+            return ""
+        self._snapshot_at = now
+        return "planned" if end in self._snapshots else "rolling"

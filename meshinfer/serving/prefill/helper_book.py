@@ -1,0 +1,61 @@
+"""What an origin has learnt about the nodes of one instance's shared prefills. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+
+from meshinfer.base.ids import NodeId
+
+REST_SECONDS = 4.0
+"""How long a busy node is left out. After a failure it is twice as long, and four times that after each further one."""
+MEMORY_SECONDS = 600.0
+"""How long a measured speed counts, and the longest rest. Raising it leaves out a laptop whose other work has ended."""
+LOAD_SECONDS = 60.0
+"""Least time between two requests to load layers, so that changing speeds do not keep helpers loading."""
+
+
+class HelperBook:
+    """Measured speeds, and the nodes that are left out for a while."""
+
+    def __init__(self) -> None:
+        self._slowdowns: dict[NodeId, tuple[float, float]] = {}
+        """Each with the time of its measurement."""
+        self._failures: Counter[NodeId] = Counter()
+        self._rests_until: dict[NodeId, float] = {}
+        self._loaded_at = -math.inf
+        self._refused_at: dict[NodeId, float] = {}
+
+    def slowdowns(self, now: float) -> dict[NodeId, float]:
+        """See `PrefillQuery.slowdowns`."""
+        return {node: slowdown for node, (slowdown, at) in self._slowdowns.items() if now < at + MEMORY_SECONDS}
+
+    def resting(self, now: float) -> set[NodeId]:
+        return {node for node, until in self._rests_until.items() if now < until}
+
+    def measured(self, slowdowns: Mapping[NodeId, float], now: float) -> None:
+        before = self.slowdowns(now)
+        self._slowdowns |= {node: (math.sqrt(new * before.get(node, new)), now) for node, new in slowdowns.items()}
+
+    def succeeded(self, node_id: NodeId) -> None:
+        del self._failures[node_id]
+
+    def was_busy(self, node_id: NodeId, now: float) -> None:
+        self._rests_until[node_id] = now + REST_SECONDS
+
+    def failed(self, node_id: NodeId, now: float) -> None:
+        self._rests_until[node_id] = now + min(2 * REST_SECONDS * 4 ** min(self._failures[node_id], 8), MEMORY_SECONDS)
+        self._failures[node_id] += 1
+
+    def may_load(self, now: float) -> bool:
+        return now >= self._loaded_at + LOAD_SECONDS
+
+    def asked_to_load(self, now: float) -> None:
+        self._loaded_at = now
+
+    def refused_to_load(self, node_id: NodeId, now: float) -> None:
+        self._refused_at[node_id] = now
+
+    def not_loading(self, now: float) -> set[NodeId]:
+        return {node for node, at in self._refused_at.items() if now < at + MEMORY_SECONDS}

@@ -1,0 +1,219 @@
+"""Runs one plan of a shared prefill, on the origin: it passes activations from runner to runner, and has blocks copied.
+
+    origin ──chunk──▶ helper ──activations──▶ origin ──▶ … ──▶ decoder's runner
+                        │ blocks                                   │ blocks
+                        ▼                                          ▼
+                    its store ─────────────── copy ──────────▶ its store ──▶ the session's cache hit
+
+Activations pass the origin, so runners need no channels to each other, and each prompt can have other cuts.
+"""
+
+from __future__ import annotations
+
+import math
+import uuid
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.caches.blocks import BlockName, BlockNames
+from meshinfer.planning.shared_prefill import PrefillPlan
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.prefill.flow import PrefillFlow
+from meshinfer.serving.reachability import while_within_reach
+from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.blocks import BlockPart
+from meshinfer.wire.prefill import (
+    AskHelp,
+    ChunkComputed,
+    ChunkStored,
+    CopyBlocks,
+    HelpReply,
+    PrefillChunk,
+    PrefillOpened,
+)
+from meshinfer.wire.records import OpenPrefill, PromptOutline, SessionFailed, SessionRecord
+
+OPEN_SECONDS = 8.0
+"""Time limit for opening a stage, if that saves as much. A runner first ends its step, and writes the blocks of ended sessions."""
+COPY_SECONDS = 0.75
+"""Interval between copies from one helper. Each costs a TLS handshake; raising it loses more work with a helper."""
+COPY_BLOCKS_AT_ONCE = 32
+
+
+class StageFailed(Exception):
+    """A node cannot continue a shared prefill."""
+
+    def __init__(self, node_id: NodeId, error: MeshinferError) -> None:
+        self.node_id, self.error = node_id, error
+        super().__init__(error.what)
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillCalls:
+    """How an origin reaches the nodes of a shared prefill, its own included."""
+
+    this_node: ThisNode
+    channels: RunnerChannels
+    ask_help: Callable[[AskHelp], Awaitable[HelpReply]]
+    copy_blocks: Callable[[NodeId, CopyBlocks], Awaitable[None]]
+
+
+class PrefillStages:
+    """The runners of one plan. Its async methods raise StageFailed; `close` must follow in any case."""
+
+    def __init__(self, calls: PrefillCalls, instance: Instance, plan: PrefillPlan, token_ids: Sequence[int]) -> None:
+        self._calls, self._instance, self._plan, self._names = calls, instance, plan, BlockNames(token_ids)
+        self._seats, self._last = plan.placement.seats, len(plan.helpers)
+        self.session_id = SessionId(uuid.uuid4().hex)
+        self.opened: dict[int, PrefillOpened] = {}
+        """The reply of each stage."""
+        self._channels: dict[int, InstanceChannels] = {}
+        self._records: dict[int, trio.MemoryReceiveChannel[ReceivedRecord]] = {}
+        self._stored = [0] * len(self._seats)
+        """For each stage, the chunks whose blocks are in its own store."""
+        self._changed = trio.Event()
+
+    async def open(self, outline: PromptOutline) -> PrefillOpened:
+        """Reserve all runners. Returns the decoder's reply."""
+        seconds = min(OPEN_SECONDS, max(2.0, self._plan.gain_seconds))
+        await self._together(
+            [(stage, partial(self._open, stage, outline)) for stage in range(len(self._seats))], seconds
+        )
+        decoder = self.opened[self._last]
+        for stage, opened in self.opened.items():
+            if opened.kind != decoder.kind:
+                raise StageFailed(self._seats[stage].node_id, ProtocolError("its blocks have another format"))
+        return decoder
+
+    async def catch_up(self, position: int, seconds: float) -> None:
+        """Copy what the helpers lack of the prefix up to `position` from the decoder, within `seconds`."""
+        chain = self._names.chain(position, with_state=self.opened[self._last].needs_snapshots) if position else []
+
+        async def copy(stage: int) -> None:
+            missing = [(name, "") for name in chain if name.with_state or name.end > self.opened[stage].stored_tokens]
+            await self._copy(stage, missing, source=self._last, target=stage)
+
+        await self._together([(stage, partial(copy, stage)) for stage in range(self._last)], seconds)
+
+    async def run(self, flow: PrefillFlow, goes_on: Callable[[], bool], computed: Callable[[int], None]) -> None:
+        """Compute the chunks of `flow` while `goes_on`. `computed` gets the position that all stages have reached."""
+        for channels in self._channels.values():
+            channels.send_chunk(PrefillChunk(self.session_id, flow.position))
+        tasks = [(stage, partial(self._listen, stage, flow, computed)) for stage in range(len(self._seats))]
+        tasks += [(stage, partial(self._deliver, stage, flow)) for stage in range(self._last)]
+        with trio.CancelScope() as running:
+            await self._together([*tasks, (self._last, partial(self._feed, flow, goes_on, running))])
+        if not flow.is_done:
+            raise StageFailed(self._seats[flow.slowest_stage].node_id, DeadlineExceeded("it or its link is too slow"))
+
+    def close(self) -> None:
+        for channels in self._channels.values():
+            channels.end(self.session_id, cancel=True)
+
+    async def _open(self, stage: int, outline: PromptOutline) -> None:
+        instance, seat = self._instance, self._seats[stage]
+        if stage < self._last:
+            runner = (await self._calls.ask_help(AskHelp(instance.instance_id, self._plan.placement, stage))).runner
+            if runner is None:
+                raise Refused("its layers are not loaded yet")
+            instance = Instance(runner.instance_id, runner.epoch, runner.placement, "ready", 1.0, (None,))
+        channels = self._channels[stage] = await self._calls.channels.get(instance)
+        self._records[stage] = channels.ask(
+            OpenPrefill(self.session_id, tuple(self._names.tokens), seat.start, seat.end, outline)
+        )
+        if not isinstance(opened := await self._receive(stage), PrefillOpened):
+            raise ProtocolError(type(opened).__name__, expected="PrefillOpened")
+        self.opened[stage] = opened
+
+    async def _feed(self, flow: PrefillFlow, goes_on: Callable[[], bool], running: trio.CancelScope) -> None:
+        while True:
+            if not goes_on():
+                flow.stop()
+            while chunk := flow.next_chunk(trio.current_time()):
+                self._channels[0].send_chunk(chunk)
+            if flow.is_done:
+                running.cancel()
+            running.deadline = flow.deadline
+            await self._changed.wait()
+
+    async def _listen(self, stage: int, flow: PrefillFlow, computed: Callable[[int], None]) -> None:
+        while True:
+            record = await self._receive(stage)
+            if isinstance(record, ChunkStored) and self._stored[stage] < len(flow.chunks):
+                self._stored[stage] += 1
+                flow.delivered[-1] = self._stored[-1]
+            elif isinstance(record, ChunkComputed) and (chunk := flow.pending(stage)) and chunk.tokens == record.tokens:
+                flow.computed(stage, record.seconds, trio.current_time())
+                if record.has_sessions:
+                    flow.stop()
+                if stage == self._last:
+                    computed(chunk.end)
+                else:
+                    self._channels[stage + 1].send_chunk(replace(chunk, activations=record.activations))
+            else:
+                raise ProtocolError(type(record).__name__, expected="the result of a chunk")
+            self._notify()
+
+    async def _deliver(self, stage: int, flow: PrefillFlow) -> None:
+        """Copy a helper's blocks to the decoder. The last ones go at once."""
+        while True:
+            while flow.delivered[stage] == self._stored[stage]:
+                await self._changed.wait()
+            next_at, count = trio.current_time() + COPY_SECONDS, self._stored[stage]
+            blocks = [
+                each for chunk in flow.chunks[flow.delivered[stage] : count] for each in chunk.blocks(self._names)
+            ]
+            await self._copy(stage, blocks, source=stage, target=self._last)
+            flow.delivered[stage] = count
+            self._notify()
+            with trio.move_on_at(next_at):
+                while not flow.is_issued:
+                    await self._changed.wait()
+
+    async def _copy(self, stage: int, blocks: Sequence[tuple[BlockName, str]], *, source: int, target: int) -> None:
+        seat, kind = self._seats[stage], self.opened[stage].kind
+        parts = tuple((BlockPart(name, seat.start, seat.end), series) for name, series in blocks)
+        for start in range(0, len(parts), COPY_BLOCKS_AT_ONCE):
+            request = CopyBlocks(self._seats[source].node_id, kind, parts[start : start + COPY_BLOCKS_AT_ONCE])
+            await self._calls.copy_blocks(self._seats[target].node_id, request)
+
+    async def _receive(self, stage: int) -> SessionRecord:
+        try:
+            _, record = await self._records[stage].receive()
+        except trio.EndOfChannel as error:
+            raise PeerLost(self._channels[stage].lost) from error
+        if isinstance(record, SessionFailed):
+            raise (Refused if record.code == Refused.code else PeerLost)(record.what)
+        return record
+
+    async def _together(
+        self, tasks: Iterable[tuple[int, Callable[[], Awaitable[None]]]], seconds: float = math.inf
+    ) -> None:
+        """Run tasks, each for a stage, until one fails, takes longer than `seconds`, or its stage's node falls silent."""
+        failures: list[StageFailed] = []
+
+        async def run(node_id: NodeId, task: Callable[[], Awaitable[None]]) -> None:
+            try:
+                with trio.move_on_after(seconds):
+                    await while_within_reach(self._calls.this_node, node_id, task)
+                    return
+                failures.append(StageFailed(node_id, DeadlineExceeded(f"it did not reply within {seconds:.0f} s")))
+            except MeshinferError as error:
+                failures.append(StageFailed(node_id, error))
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for stage, task in tasks:
+                nursery.start_soon(run, self._seats[stage].node_id, task)
+        if failures:
+            raise failures[0]
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()

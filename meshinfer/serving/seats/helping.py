@@ -1,0 +1,185 @@
+"""This node's side of other nodes' shared prefills (`serving.prefill`): which of its runners may help.
+
+An idle instance of the model or a standby helps with the layers that it has. Otherwise a *helping* runner loads the requested
+ones. Like a standby it has no promise, and ends when its memory is needed, on battery, and with its instance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import BadInput, NoRoom, Refused
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.memory import seat_memory, with_usable
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.shared_prefill import HEADROOM, with_helper_on
+from meshinfer.serving.seats.backups import Backups
+from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
+from meshinfer.serving.seats.ledger import SeatLedger
+from meshinfer.serving.seats.seat_effects import SeatEffect
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import BackupReport
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.prefill import ASK_HELP, AskHelp, HelpingRunner, HelpReply
+
+LOOK_SECONDS = 1.0
+UNUSED_SECONDS = 1800.0
+"""How long a helping runner stays after its last chunk. Coding agents pause for minutes."""
+MOST_HELPS = 8
+"""The limit of `NodeCard.helps`."""
+
+
+class Helping:
+    """Serves `AskHelp`, and announces and ends helping runners; `run` starts it."""
+
+    def __init__(
+        self,
+        this_node: ThisNode,
+        ledger: SeatLedger,
+        backups: Backups,
+        perform: Callable[[list[SeatEffect]], Awaitable[None]],
+    ) -> None:
+        self._node, self._ledger, self._backups, self._perform = this_node, ledger, backups, perform
+        self._used: dict[SeatKey, tuple[int, float]] = {}
+        """The steps of each helping runner, and since when it has that many."""
+        self._lock = trio.Lock()
+        this_node.transport.serve(ASK_HELP, self._on_ask)
+
+    async def run(self) -> None:
+        while True:
+            await sleep_to_tick(LOOK_SECONDS)
+            if self._helping() or self._node.own_card().helps:
+                await self._review()
+
+    async def ask(self, ask: AskHelp) -> HelpReply:
+        """Ask the node of a seat, which may be this one.
+
+        Raises:
+            Refused: it is busy. MeshinferError: it cannot help.
+        """
+        node_id = ask.placement.seats[ask.seat_index].node_id
+        if node_id == self._node.node_id:
+            return await self._reply(ask)
+        seconds = self._node.settings.call_timeout_seconds
+        return decode(HelpReply, await self._node.mesh.call(node_id, ASK_HELP, encode(ask), seconds))
+
+    async def _on_ask(self, _peer: NodeId, payload: bytes) -> bytes:
+        return encode(await self._reply(decode(AskHelp, payload)))
+
+    async def _reply(self, ask: AskHelp) -> HelpReply:
+        placement, index = ask.placement, ask.seat_index
+        placement.validate()
+        if index >= len(placement.seats) or placement.seats[index].node_id != self._node.node_id:
+            raise BadInput(f"seat {index} of placement {placement.placement_id} is not this node's")
+        if not self._may_help:
+            raise NoRoom("it is on battery, about to leave, or set not to help")
+        if any(report.sessions or report.loads for report in self._ledger.reports()):
+            raise Refused("it is busy")
+        card = (await self._node.model_cards.get(placement.model_id)).card
+        if card.digest != placement.model_digest:
+            raise NoRoom(f"it has another version of {placement.model_id}")
+        async with self._lock:
+            found = (each for each in self._ledger.running_seats() if _covers(each, ask))
+            seat = max(found, key=lambda each: (each.is_warm, each.role != "helping"), default=None)
+            if seat is None and ask.may_load:
+                await self._load(ask, card)
+            if seat is None or not seat.is_warm:
+                return HelpReply()
+            if seat.traits.is_expendable and seat.placement.pool_tokens < placement.pool_tokens:
+                await self._grow(seat, placement.pool_tokens, card)
+        own = replace(seat.placement, seats=(seat.placement.seats[seat.key.seat_index],))
+        return HelpReply(HelpingRunner(seat.key.instance_id, seat.key.wire_epoch, own))
+
+    async def _load(self, ask: AskHelp, card: ModelCard) -> None:
+        node, ledger, key = self._node, self._ledger, SeatKey.of_helping(ask.instance_id, ask.seat_index)
+        if not node.settings.standby or len(self._helping()) >= MOST_HELPS or node.instance(ask.instance_id) is None:
+            raise NoRoom("it keeps no further layers loaded")
+        for old in self._helping():
+            if old.key.instance_id == ask.instance_id:
+                await self._perform(ledger.end_standby(old.key, "other layers are needed"))
+        if await self._backups.start_now(ask.instance_id):
+            return
+        own, chunk_tokens = node.own_card(), node.settings.prefill_chunk_tokens
+        idle = with_usable(own, lambda pool, usable: int(usable * (1 - HEADROOM)) - ledger.warm_bytes(pool))
+        placement = await node.in_thread(
+            partial(with_helper_on, idle, ask.placement, ask.seat_index, card, chunk_tokens)
+        )
+        if placement is None:
+            raise NoRoom("too little of its memory is idle")
+        await self._perform(ledger.stand_by(key, placement, self._needs(placement, key, card), trio.current_time()))
+        await self._review()
+
+    async def _grow(self, seat: HeldSeat, pool_tokens: int, card: ModelCard) -> None:
+        """Give a runner a larger pool if memory is idle. Otherwise it helps with the beginning of the prompt."""
+        placement = replace(seat.placement, context_tokens=-(-pool_tokens // seat.placement.concurrency))
+        card = await self._node.with_draft(card, placement.draft)
+        await self._perform(self._ledger.grow_standby(seat.key, placement, self._needs(placement, seat.key, card)))
+
+    def _needs(self, placement: Placement, key: SeatKey, card: ModelCard) -> dict[str, int]:
+        own, chunk_tokens = self._node.own_card(), self._node.settings.prefill_chunk_tokens
+        self._ledger.limit_promises(own.memory_usable_bytes, {each.pool: each.usable_bytes for each in own.pools})
+        return seat_memory(card, replace(placement, snapshots=0), key.seat_index, own, chunk_tokens).needs
+
+    async def _review(self) -> None:
+        """End the helping runners that are of no use, and put the others on this node's card."""
+        now, effects, reports = trio.current_time(), list[SeatEffect](), list[BackupReport]()
+        before, self._used = self._used, {}
+        for seat in self._helping():
+            key, instance = seat.key, self._node.instance(seat.key.instance_id)
+            steps, used_at = before.get(key, (0, now))
+            self._used[key] = (
+                seat.runner.watch.steps,
+                used_at if steps == seat.runner.watch.steps and seat.is_warm else now,
+            )
+            ask = AskHelp(key.instance_id, seat.placement, key.seat_index)
+            is_replaced = any(
+                each is not seat and each.is_warm and _covers(each, ask) for each in self._ledger.running_seats()
+            )
+            is_useless = is_replaced or not self._may_help or now > used_at + UNUSED_SECONDS
+            if (
+                is_useless
+                or instance is None
+                or len(instance.placement.seats) != 1
+                or not _is_same_model(instance.placement, seat.placement)
+            ):
+                effects += self._ledger.end_standby(key, "no prefill needs it")
+            else:
+                own = seat.placement.seats[key.seat_index]
+                reports.append(
+                    BackupReport(
+                        key.instance_id, seat.placement.model_id, instance.placement.seats[0], own, seat.is_warm
+                    )
+                )
+        if tuple(reports) != self._node.own_card().helps:
+            self._node.announce(helps=tuple(reports))
+        if effects:
+            await self._perform(effects)
+
+    @property
+    def _may_help(self) -> bool:
+        own = self._node.own_card()
+        return own.helps is not None and own.stores_cache and not (own.on_battery or own.draining)
+
+    def _helping(self) -> list[HeldSeat]:
+        return [seat for seat in self._ledger.running_seats() if seat.role == "helping"]
+
+
+def _covers(held: HeldSeat, ask: AskHelp) -> bool:
+    """Whether an origin can use this seat's runner for the requested layers, once they are loaded."""
+    own, wanted = held.placement.seats[held.key.seat_index], ask.placement.seats[ask.seat_index]
+    if held.traits.has_channels:
+        is_open = held.state == "ready" and len(held.placement.seats) == 1
+    else:
+        is_open = held.traits.is_expendable and held.key.instance_id == ask.instance_id
+    has_layers = own.start <= wanted.start and wanted.end <= own.end and own.ranks == 1
+    return is_open and has_layers and _is_same_model(held.placement, ask.placement)
+
+
+def _is_same_model(one: Placement, other: Placement) -> bool:
+    return (one.model_digest, one.engines, one.kv_format) == (other.model_digest, other.engines, other.kv_format)

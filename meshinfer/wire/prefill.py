@@ -1,0 +1,160 @@
+"""The messages of a shared prefill (`serving.prefill`).
+
+Between the origin and the runner of each stage, as records:
+
+    origin → runner     `records.OpenPrefill`, PrefillChunk, and at the end CancelSession
+    runner → origin     PrefillOpened, ChunkComputed, ChunkStored, or SessionFailed
+
+Between agents, as calls: `AskHelp` and `CopyBlocks`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from meshinfer.base.bounds import between, finite, sized
+from meshinfer.base.errors import ProtocolError
+from meshinfer.base.wire_ids import WireInstanceId, WireNodeId, WireSessionId
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind
+from meshinfer.topology.card import Count, Epoch
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.blocks import MAX_LISTED, BlockPart, Series
+from meshinfer.wire.frames import DTYPE_BYTES, MAX_DIMENSIONS, MAX_TENSORS, Tensor, TensorSpec
+
+MAX_ACTIVATION_BYTES = 8 * 2**20
+"""Of one chunk. Raising it blocks the origin's event loop for longer: copying this much takes about 10 ms."""
+
+SnapshotUse = Literal["", "planned", "rolling"]
+"""Whether a chunk ends with a snapshot. A store keeps only the latest two rolling ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class PackedTensor:
+    """A tensor in a record."""
+
+    dtype: Annotated[str, sized(1, 16)]
+    shape: Annotated[tuple[Count, ...], sized(0, MAX_DIMENSIONS)]
+    data: bytes
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> PackedTensor:
+        return cls(tensor.spec.dtype, tensor.spec.shape, bytes(tensor.data))
+
+    def unpacked(self) -> Tensor:
+        """Raises ProtocolError if the data does not match the type and the shape."""
+        spec = TensorSpec(self.dtype, self.shape)
+        if self.dtype not in DTYPE_BYTES or spec.size_bytes != len(self.data):
+            raise ProtocolError(f"{len(self.data)} bytes for {spec}")
+        return Tensor(spec, memoryview(self.data))
+
+
+PackedTensors = Annotated[tuple[PackedTensor, ...], sized(0, MAX_TENSORS)]
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillOpened:
+    """The reply to `OpenPrefill`."""
+
+    session_id: WireSessionId
+    kind: CacheKind
+    needs_snapshots: bool
+    cached_tokens: Count
+    """The cache hit that a session would get, from memory or disk."""
+    restorable_tokens: Count
+    """The prefix that the disk can restore for all of the runner's layers."""
+    stored_tokens: Count
+    """The prefix whose full blocks are on disk for the requested layers."""
+    chunk_tokens: Annotated[int, between(1, 2**31 - 1)]
+    """Limit for a chunk."""
+    pool_tokens: Count
+    """Limit for the whole sequence."""
+    snapshots: Annotated[tuple[Count, ...], sized(0, 16)] = ()
+    """Where a session would take them, the end of the prompt first."""
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillChunk:
+    """Compute `tokens` from `start` on. The first chunk has none: the runner restores the prefix up to `start` from disk."""
+
+    session_id: WireSessionId
+    start: Count
+    tokens: Count = 0
+    snapshot: SnapshotUse = ""
+    activations: PackedTensors = ()
+
+    @property
+    def end(self) -> int:
+        return self.start + self.tokens
+
+    def blocks(self, names: BlockNames) -> list[tuple[BlockName, str]]:
+        """The blocks that this chunk completes, each with its `KvBlock.series`."""
+        first = self.start - self.start % BLOCK_TOKENS + BLOCK_TOKENS
+        found = [(names.name(end), "") for end in range(first, self.end + 1, BLOCK_TOKENS)]
+        if self.snapshot or (self.end == len(names.tokens) and self.end % BLOCK_TOKENS):
+            series = self.session_id if self.snapshot == "rolling" else ""
+            found.append((names.name(self.end, with_state=bool(self.snapshot)), series))
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkComputed:
+    """The result of the oldest chunk."""
+
+    session_id: WireSessionId
+    tokens: Count
+    seconds: Annotated[float, finite(0)]
+    has_sessions: bool
+    """The runner is no longer idle, so the origin should end the shared prefill."""
+    activations: PackedTensors = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkStored:
+    """The blocks that the oldest chunk has completed are in the node's store."""
+
+    session_id: WireSessionId
+
+
+ASK_HELP = "prefill-help/1"
+
+
+@dataclass(frozen=True, slots=True)
+class AskHelp:
+    """Request: name an idle runner that has the layers of this seat. The reply is a `HelpReply`."""
+
+    instance_id: WireInstanceId
+    placement: Placement
+    """The stages of the shared prefill, with a pool that holds the prompt. It is never leased."""
+    seat_index: Count
+    may_load: bool = False
+    """Start a runner if there is none."""
+
+
+@dataclass(frozen=True, slots=True)
+class HelpingRunner:
+    """A runner as an origin dials it."""
+
+    instance_id: WireInstanceId
+    epoch: Epoch
+    """0: it is in no instance."""
+    placement: Placement
+    """With only its own seat."""
+
+
+@dataclass(frozen=True, slots=True)
+class HelpReply:
+    runner: HelpingRunner | None = None
+    """None while it loads."""
+
+
+COPY_BLOCKS = "copy-blocks/1"
+
+
+@dataclass(frozen=True, slots=True)
+class CopyBlocks:
+    """Request: fetch these blocks from `source` at full speed, unless they are stored. The empty reply follows their arrival."""
+
+    source: WireNodeId
+    kind: CacheKind
+    parts: Annotated[tuple[tuple[BlockPart, Series], ...], sized(1, MAX_LISTED)]

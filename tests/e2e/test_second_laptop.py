@@ -1,0 +1,106 @@
+"""Two real agents on an emulated Wi-Fi, one behind a firewall, and a model that fits either. No flags ask for help."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.base.units import GIB
+from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
+from meshinfer_testing.real_agents.stream_client import Question, ask
+from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
+from scripts.bench.second_laptop import WORDS
+from tests import slow_except
+from tests.e2e.command import meshinfer
+
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.root,
+    pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
+    pytest.mark.timeout(900),
+]
+
+Room = AgentGroup[WifiLaptops]
+
+
+@pytest.fixture(scope="module", params=slow_except(["mlx", "llama"], ["mlx"]))
+def room(request: pytest.FixtureRequest, model_store: Path) -> Iterator[Room]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MESHINFER_ENGINE", request.param)
+        with agent_group(partial(WifiLaptops, radio=Radio(300e6)), model_store, 1, 2 * GIB) as group:
+            _text(group, "Hello")
+            group.start("n1")
+            group.wait_settled()
+            group.machines.block_inbound("n1")
+
+            def has_standby() -> bool:
+                failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
+                return [each["seats"][0]["standby"] for each in failovers] == ["ready"]
+
+            wait_for("n1 has a standby", 180, has_standby)
+            yield group
+
+
+def _document(seed: int, words: int) -> str:
+    return f"{' '.join(random.Random(seed).choices(WORDS, k=words))}\n\nIn which city is the Eiffel Tower?"
+
+
+def _text(room: Room, prompt: str, **options: Any) -> str:
+    answer = ObservedAnswer("document", (), 300.0, 0.0)
+    ask(room.agents["n0"].url, Question(prompt, 8).body(MODEL), answer, **options)
+    assert answer.succeeded, answer.said
+    return "".join(map(str, answer.got))
+
+
+def _latest(room: Room) -> dict[str, Any]:
+    return max(get(room.agents["n0"], "/requests")["requests"].values(), key=lambda each: each["started"])
+
+
+@pytest.mark.slow
+def test_bench_compares_the_mesh_with_one_node(room: Room) -> None:
+    done = meshinfer(
+        "bench", MODEL, "--mesh", "-p", "100", "-n", "4", "-c", "3", "-r", "2", "--json", "--api", room.agents["n0"].url
+    )
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert result["a"]["placement_id"] == result["b"]["placement_id"]
+    assert result["compared"]
+
+
+def test_both_laptops_work_and_the_text_is_that_of_one(room: Room) -> None:
+    first, second = room.agents.values()
+    documents = [_document(seed, 1400) for seed in (1, 2)]
+    assert "Shared prefill with n1" in meshinfer("plan", MODEL, "--api", first.url).stdout
+
+    shared = [_text(room, documents[0])]
+    assert (_latest(room)["helper_ids"], _latest(room)["node_ids"]) == ([second.node_id], [first.node_id])
+
+    def sub_agent(_: int) -> str:
+        body = {"model": MODEL, "prompt_tokens": 300, "output_tokens": 4, "mesh": True}
+        return HTTP.post(f"{first.url}/bench/completions", json=body, timeout=300).json()["node_ids"][0]
+
+    with ThreadPoolExecutor(3) as threads:
+        wait_for("both serve a burst", 120, lambda: {*threads.map(sub_agent, range(3))} == {*room.node_ids()})
+    wait_for(
+        "both are idle",
+        30,
+        lambda: not any(each["seats"][0]["sessions"] for each in get(first, "/instance")["instances"]),
+    )
+
+    def kill_in_mid_prompt(sign: str) -> None:
+        if sign.startswith("prefill") and int(sign.split()[1].rstrip("%")) > 40 and not room.killed:
+            room.kill("n1")
+
+    shared.append(_text(room, documents[1], on_sign=kill_in_mid_prompt))
+    assert "its shared prefill goes on without n1" in first.log()
+
+    HTTP.delete(f"{first.url}/cache").raise_for_status()
+    assert [_text(room, each) for each in documents] == shared
