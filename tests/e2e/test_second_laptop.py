@@ -61,7 +61,10 @@ def _text(room: Room, prompt: str, **options: Any) -> str:
 
 
 def _latest(room: Room) -> dict[str, Any]:
-    return max(get(room.agents["n0"], "/requests")["requests"].values(), key=lambda each: each["started"])
+    """The latest request, as the page gets it."""
+    with HTTP.stream("GET", f"{room.agents['n0'].url}/events") as events:
+        state = json.loads(next(events.iter_lines()).removeprefix("data: "))
+    return max(state["changed"]["requests"].values(), key=lambda each: each["started"])
 
 
 @pytest.mark.slow
