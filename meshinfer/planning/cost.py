@@ -501,6 +501,14 @@ class PrefillTime:
         return min(max(1, needed), MAX_CHUNKS_IN_FLIGHT)
 
 
+def scheduled_chunk_tokens(token_seconds: float, most_tokens: int) -> int:
+    """The size of a lone prompt's chunks, at this time per token and stage. A test compares it with `pipeline.chunk_size`."""
+    if token_seconds * most_tokens <= 2.0:
+        return most_tokens
+    size = max(2.0 / token_seconds, min(128, 8.0 / token_seconds), 8)
+    return most_tokens if size >= most_tokens else 1 << (int(size).bit_length() - 1)
+
+
 def chunks_of(prompt_tokens: int, chunk_tokens: int) -> tuple[int, int]:
     """(count, tokens) of the prefill chunks of a prompt, taken as equally long.
 
@@ -530,6 +538,7 @@ def predict(
     output_tokens: int,
     concurrency: int,
     chunk_tokens: int,
+    cached_tokens: int = 0,
 ) -> PlacementTimes:
     """Predict all times of one placement.
 
@@ -541,11 +550,12 @@ def predict(
         output_tokens: of a typical request. The mean context of a decode step is the prompt plus half of these.
         concurrency: sessions at once, for the throughput.
         chunk_tokens: maximum size of a prefill chunk.
+        cached_tokens: the context before the prompt.
     """
     assert len(hops) == (len(stages) if len(stages) > 1 else 0), "one hop per stage, including the return to the first"
-    context = prompt_tokens + output_tokens / 2
+    context = cached_tokens + prompt_tokens + output_tokens / 2
     chunks, tokens = chunks_of(prompt_tokens, chunk_tokens)
-    chunk = prefill(model, stages, hops, tokens, prompt_tokens / 2)
+    chunk = prefill(model, stages, hops, tokens, cached_tokens + prompt_tokens / 2)
     steps = tuple(decode_time(model, stage, 1, context) for stage in stages)
     step_hops = decode_hops(model, stages, hops, 1)
     micro_batches, together = best_micro_batches(model, stages, hops, concurrency, context)

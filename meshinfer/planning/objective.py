@@ -70,14 +70,14 @@ class ObjectiveTerms:
     @classmethod
     def of(cls, workload: Workload, prefill_chunk_tokens: int, micro_batches: int = 1) -> ObjectiveTerms:
         prompt, output = workload.typical
-        chunks, tokens = chunks_of(prompt, prefill_chunk_tokens)
+        chunks, tokens = chunks_of(prompt, workload.chunk_tokens or prefill_chunk_tokens)
         sessions = workload.concurrency if workload.objective == "throughput" else 1
         return cls(
             batch=-(-sessions // micro_batches),
             steps=output if micro_batches == 1 else 1,
-            context=prompt + output / 2,
+            context=workload.cached_tokens + prompt + output / 2,
             chunk_tokens=tokens,
-            chunk_context=prompt / 2,
+            chunk_context=workload.cached_tokens + prompt / 2,
             further_chunks=sessions * chunks - 1,
             further_steps=output * micro_batches if micro_batches > 1 else 0,
         )

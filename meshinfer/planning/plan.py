@@ -11,6 +11,7 @@ from meshinfer.base.units import format_bytes
 from meshinfer.base.wire_ids import WireModelId, WireNodeId
 from meshinfer.planning.downloads import Fetch, HubDownload
 from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import Count
 from meshinfer.topology.devices import MAIN_POOL, PoolId
 from meshinfer.topology.kv_format import KvFormat
@@ -240,8 +241,8 @@ class Preview:
     """Nodes of the chosen plan without which the model could not be placed again."""
     evicts: tuple[WireModelId, ...] = ()
     """Models that have to be unloaded for these plans."""
-    follows_requests: bool = False
-    """The plans are for the sizes of recent requests."""
+    recent_workload: Workload | None = None
+    """Set if the plans are for the sizes of recent requests."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

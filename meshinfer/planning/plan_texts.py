@@ -169,6 +169,9 @@ def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:
     if prediction.objective != "fit" and other.objective_seconds > choice.objective_seconds * (1 + 1e-9):
         nodes = f"{more:+d} node{'s' if abs(more) > 1 else ''}, " if more else ""
         return f"slower: {takes(other.prediction, choice.prediction)}; {nodes}{format_rate(prediction.tokens_per_second_alone)} tokens/s alone, {links}"
+    assert choice.prediction is not None
+    if other.objective_seconds < choice.objective_seconds and prediction.tpot_seconds > choice.prediction.tpot_seconds:
+        return f"decodes more slowly: {format_rate(prediction.tokens_per_second_alone)} tokens/s alone, {links}"
     if len(other.memory) == len(choice.memory) == 1:
         here, there = other.memory[0], choice.memory[0]
         if format_bytes(here.free_bytes) == format_bytes(there.free_bytes):

@@ -138,7 +138,8 @@ def predict(
         prompt_tokens=prompt,
         output_tokens=output,
         concurrency=workload.concurrency,
-        chunk_tokens=chunk_tokens,
+        chunk_tokens=workload.chunk_tokens or chunk_tokens,
+        cached_tokens=workload.cached_tokens,
     )
     chunk_hops = [*times.chunk_hop_seconds, 0.0] if hops else []
     text_seconds = times.all_requests_seconds if workload.objective == "throughput" else times.request_seconds

@@ -1,4 +1,4 @@
-"""The sizes of a model's recent requests, and the workload that plans assume because of them. Pure.
+"""The sizes of a model's recent requests, and the plans that follow from them. Pure.
 
 Each origin announces the means of its own. Means count, not medians: a plan should minimise the total wait.
 """
@@ -7,88 +7,128 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
 from dataclasses import replace
 from statistics import fmean
 
-from meshinfer.base.ids import ModelId
-from meshinfer.planning.plan import Preview
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.planning import plan_texts
+from meshinfer.planning.cost import chunks_of, scheduled_chunk_tokens
+from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.planner import plan_for, predict_placement
+from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import MAX_REQUEST_SIZES, RequestSizes
 from meshinfer.topology.graph import Topology
 
 WINDOW_REQUESTS = 32
 """Raising it delays the move to another kind of work; lowering it lets one document change a chat's placement."""
+STALE_SECONDS = 3600.0
+"""An origin that had no request for this long leaves the sizes to other origins."""
 _USUAL = Workload()
 
 
-class RequestHistory:
+class RequestWindow:
     """The latest requests of one origin."""
 
     def __init__(self) -> None:
-        self._sizes: dict[ModelId, deque[tuple[int, int]]] = {}
-        """The model that was used last comes last."""
+        self._sizes: dict[ModelId, tuple[float, deque[tuple[int, int, int]]]] = {}
+        """With the time of the last one. The model that was used last comes last."""
 
-    def add(self, model_id: ModelId, prompt_tokens: int, output_tokens: int) -> None:
-        """Record a complete response. `prompt_tokens` were not cached."""
-        sizes = self._sizes.pop(model_id, None) or deque[tuple[int, int]](maxlen=WINDOW_REQUESTS)
-        sizes.append((prompt_tokens, output_tokens))
-        self._sizes = dict([*self._sizes.items(), (model_id, sizes)][-MAX_REQUEST_SIZES:])
+    def add(self, model_id: ModelId, prompt_tokens: int, output_tokens: int, cached_tokens: int, now: float) -> None:
+        """Record a response. `prompt_tokens` were computed, after `cached_tokens`."""
+        _, sizes = self._sizes.pop(model_id, (now, deque[tuple[int, int, int]](maxlen=WINDOW_REQUESTS)))
+        sizes.append((max(1, prompt_tokens), max(1, output_tokens), cached_tokens))
+        self._sizes = dict([*self._sizes.items(), (model_id, (now, sizes))][-MAX_REQUEST_SIZES:])
+
+    def expire(self, topology: Topology, origin: NodeId, now: float) -> bool:
+        """Forget stale sizes of models for which another origin has some. Returns whether there were any."""
+        stale = {model_id for model_id, (at, _) in self._sizes.items() if now >= at + STALE_SECONDS}
+        if stale:
+            stale &= {each.model_id for node in topology.nodes if node.node_id != origin for each in node.request_sizes}
+        for model_id in stale:
+            del self._sizes[model_id]
+        return bool(stale)
 
     def announced(self) -> tuple[RequestSizes, ...]:
         """For this node's card. The numbers are coarse, so that they rarely change."""
         return tuple(
-            RequestSizes(
-                model_id,
-                1 << (len(sizes).bit_length() - 1),
-                *(_coarse(fmean(each)) for each in zip(*sizes, strict=True)),
-            )
-            for model_id, sizes in sorted(self._sizes.items())
+            RequestSizes(model_id, _coarse(len(sizes)), *(_coarse(fmean(each)) for each in zip(*sizes, strict=True)))
+            for model_id, (_, sizes) in sorted(self._sizes.items())
         )
 
 
-def typical_sizes(topology: Topology, model_id: ModelId, first_prompt_tokens: int = 0) -> tuple[int, int]:
-    """The uncached prompt and the output of a typical request in the mesh. The default sizes count as one request."""
+def typical_sizes(topology: Topology, model_id: ModelId) -> tuple[int, int]:
+    """The uncached prompt and the output of a typical request in the mesh."""
+    sizes = recent_sizes(topology, model_id) or _USUAL
+    return sizes.prompt_tokens, sizes.output_tokens
+
+
+def recent_sizes(topology: Topology, model_id: ModelId, first_prompt_tokens: int = 0) -> RequestSizes | None:
+    """The means over all origins, or else those of a long first prompt. The default sizes count as one more request."""
+    usual = RequestSizes(model_id, 1, _USUAL.prompt_tokens, _USUAL.output_tokens)
     found = [each for node in topology.nodes for each in node.request_sizes if each.model_id == model_id]
-    found += [
-        RequestSizes(model_id, 1, each, _USUAL.output_tokens)
-        for each in (_USUAL.prompt_tokens, first_prompt_tokens)
-        if each
-    ]
-    weights = [each.requests for each in found]
-    prompt = fmean([each.prompt_tokens for each in found], weights)
-    return _coarse(prompt), _coarse(fmean([each.output_tokens for each in found], weights))
+    if not found and first_prompt_tokens > usual.prompt_tokens:
+        found = [replace(usual, prompt_tokens=first_prompt_tokens)]
+    if not found:
+        return None
+    rows = [(each.requests, each.prompt_tokens, each.output_tokens, each.cached_tokens) for each in (*found, usual)]
+    weights, *columns = zip(*rows, strict=True)
+    return RequestSizes(model_id, sum(weights) - 1, *(_coarse(fmean(each, weights)) for each in columns))
 
 
-def for_recent_requests(
-    plan: Callable[[Workload], Preview], workload: Workload, topology: Topology, model_id: ModelId
-) -> Preview:
-    """`plan` for the sizes of recent requests, unless a user has named sizes.
+def for_recent_requests(query: PlanQuery, sizes: RequestSizes | None) -> Preview:
+    """`plan_for` with these sizes, unless a user has named some.
 
-    Long prompts never split a model that would run on one node: a shared prefill gains as much, and decode needs no hop.
+    The default sizes, at which decode takes nearly all the time, decide whether the model runs whole, and where. Long
+    prompts never split it: a shared prefill gains as much, and decode needs no hop.
     """
-    usual = _USUAL.prompt_tokens, _USUAL.output_tokens
-    prompt, output = typical_sizes(topology, model_id, workload.first_prompt_tokens)
-    if (
-        workload.has_chosen_sizes
-        or usual != (workload.prompt_tokens, workload.output_tokens)
-        or usual == (prompt, output)
-    ):
-        return plan(workload)
-    scale = min(1.0, workload.context_tokens / (prompt + output))  # keeps the ratio, which decides the cuts
-    recent = plan(
-        replace(workload, prompt_tokens=max(1, int(prompt * scale)), output_tokens=max(1, int(output * scale)))
-    )
-    if _stage_count(recent) > 1 and _stage_count(whole := plan(workload)) == 1:
-        return whole
-    return replace(recent, follows_requests=True)
+    usual, asked = plan_for(query), query.workload
+    is_default = (asked.prompt_tokens, asked.output_tokens) == (_USUAL.prompt_tokens, _USUAL.output_tokens)
+    if sizes is None or asked.has_chosen_sizes or not is_default or query.card.embedder or not usual.plans:
+        return usual
+    best = usual.plans[0]
+    assert best.prediction is not None
+    _, tokens = chunks_of(best.prediction.prompt_tokens, query.prefill_chunk_tokens)
+    token_seconds = fmean(stage.chunk_seconds for stage in best.prediction.stages) / tokens
+    chunk_tokens = scheduled_chunk_tokens(token_seconds, query.prefill_chunk_tokens)
+    query = replace(query, workload=replace(_with_sizes(asked, sizes), chunk_tokens=chunk_tokens))
+    if len(best.placement.seats) == 1 and asked.objective == "latency":
+        return _on_same_node(query, usual)
+    recent = plan_for(query)
+    if not recent.plans or (best.placement.strategy == "tensor" and len(recent.plans[0].placement.stages) > 1):
+        return usual
+    return replace(recent, recent_workload=query.workload)
 
 
-def _stage_count(preview: Preview) -> int:
-    return len(preview.plans[0].placement.stages) if preview.plans else 0
+def _on_same_node(query: PlanQuery, usual: Preview) -> Preview:
+    """`usual` for the workload of `query`, which may change the engine and the devices of its first plan."""
+    first, *others = usual.plans
+    running = query.running if query.running and query.running.node_ids == first.placement.node_ids else None
+    there = plan_for(replace(query, running=running).constrained(nodes=first.placement.node_ids))
+    if not there.plans:
+        return usual
+    best = there.plans[0]
+
+    def predicted(plan: Plan) -> Plan:
+        given = query.topology, query.card, query.workload, query.prefill_chunk_tokens
+        plan = replace(plan, prediction=predict_placement(plan.placement, *given))
+        return replace(
+            plan, reason=plan_texts.reasons(query.topology, query.card, (best, plan), (), query.constraints)[1]
+        )
+
+    alternatives = (predicted(each) for each in others if each.placement != best.placement)
+    return replace(usual, plans=(best, *alternatives), recent_workload=query.workload)
+
+
+def _with_sizes(workload: Workload, sizes: RequestSizes) -> Workload:
+    """Sizes that exceed the pool keep their ratio, which decides the cuts."""
+    scale = min(1.0, workload.pool_tokens / (sizes.prompt_tokens + sizes.output_tokens))
+    prompt, output = (max(1, int(scale * each)) for each in (sizes.prompt_tokens, sizes.output_tokens))
+    cached = max(0, min(sizes.cached_tokens, workload.pool_tokens - prompt - output))
+    return replace(workload, prompt_tokens=prompt, output_tokens=output, cached_tokens=cached, has_chosen_sizes=True)
 
 
 def _coarse(tokens: float) -> int:
-    """The nearest of 1, 2, 3, 4, 6, 8, 12, 16 and so on."""
+    """The nearest of 0, 1, 2, 3, 4, 6, 8, 12, 16 and so on."""
     step = max(1, (1 << int(math.log2(max(1.0, tokens)))) // 2)
-    return max(1, round(tokens / step) * step)
+    return round(tokens / step) * step

@@ -30,9 +30,13 @@ class Workload:
     images: bool = False
     """The model's vision encoder must be placed too. Otherwise it is left out if it does not fit."""
     has_chosen_sizes: bool = field(default=False, compare=False)
-    """A user named `prompt_tokens` or `output_tokens`. Otherwise their defaults stand for the sizes of recent requests."""
+    """`prompt_tokens` and `output_tokens` were chosen. Otherwise their defaults stand for the sizes of recent requests."""
     first_prompt_tokens: Annotated[int, between(0, 2**31 - 1)] = field(default=0, compare=False)
-    """The prompt of the request that needs this placement. It counts as one of the recent ones."""
+    """The prompt of the request that needs this placement. It counts if there are no recent ones."""
+    cached_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
+    """The context before `prompt_tokens`. It is attended to, but not computed."""
+    chunk_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
+    """The size to which the scheduler is expected to shrink prefill chunks. 0: they have the largest size."""
 
     @property
     def pool_tokens(self) -> int:
@@ -41,9 +45,10 @@ class Workload:
 
     @property
     def typical(self) -> tuple[int, int]:
-        """(prompt, output) tokens of a typical request, limited to the context."""
-        prompt = max(1, min(self.prompt_tokens, self.context_tokens - 1))
-        return prompt, max(1, min(self.output_tokens, self.context_tokens - prompt))
+        """(prompt, output) tokens of a typical request, limited to the context. Chosen sizes may fill the whole pool."""
+        limit = self.pool_tokens if self.has_chosen_sizes else self.context_tokens
+        prompt = max(1, min(self.prompt_tokens, limit - 1))
+        return prompt, max(1, min(self.output_tokens, limit - prompt))
 
     def with_fewer_sessions(self) -> list[Workload]:
         """What to try next if this does not fit: half as many sessions, then one."""

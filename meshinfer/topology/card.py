@@ -202,6 +202,7 @@ class RequestSizes:
     prompt_tokens: Annotated[int, between(1, 2**31 - 1)]
     """Without cache hits."""
     output_tokens: Annotated[int, between(1, 2**31 - 1)]
+    cached_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,8 +364,8 @@ class NodeCard:
 
     @property
     def substance(self) -> NodeCard:
-        """The card without counters, load, coordinate, transfers, replicas and disk space, which change all the time. Any other
-        change is announced at once.
+        """The card without counters, load, coordinate, transfers, replicas, request sizes and disk space, which change all the
+        time. Any other change is announced at once.
         """
         seats = tuple(seat.substance for seat in self.seats)
         counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}

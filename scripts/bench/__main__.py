@@ -52,6 +52,8 @@ SECTIONS = {
     "failover-long": Section("failover long", "--rounds 1 --words 200"),
     "failover-busy": Section("failover busy", "--rounds 1 --words 200"),
     "wifi-gap": Section("wifi_gap", "--rounds 1 --gaps 3"),
+    "second-laptop": Section("second_laptop", "--rounds 1 --models small --tokens 1024"),
+    "added-nodes": Section("added_nodes", "--nodes 1 2 --long-prompt 0"),
     "routes": Section("routes"),
     "embeddings": Section("embeddings"),
     "disk-cache": Section("failover cost --rounds 4"),

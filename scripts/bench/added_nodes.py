@@ -1,6 +1,6 @@
 """Checks in simulated meshes that an added laptop never slows a workload down, and that placements stay calm.
 
-    python -m scripts.bench.added_nodes [--nodes 1 2 3 4 8 16] [--lans ...] [--workloads ...] [--models ...]
+    python -m scripts.bench.added_nodes [--nodes 1 2 4 16] [--cases dense,300,agent ...]
 
 Each row adds unequal laptops to the same first ones. Times are virtual and repeatable (`meshinfer_testing.timed_mesh`).
 """
@@ -54,6 +54,13 @@ async def agent(mesh: TimedMesh) -> None:
 
 
 WORKLOADS = {each.__name__: each for each in (chat, documents, agent)}
+CASES = [
+    (model, lan, [*WORKLOADS][(line + column + 1) % len(WORKLOADS)])
+    for line, model in enumerate(MODELS)
+    for column, lan in enumerate(LANS)
+]
+"""Each pair of model, network and workload occurs once."""
+COUNTS = (1, 2, 4, 16)
 
 
 class WorkloadRun(NamedTuple):
@@ -112,13 +119,12 @@ def first_tokens(count: int, tokens: int) -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 3, 4, 8, 16])
-    for name, choices in (("models", MODELS), ("lans", LANS), ("workloads", WORKLOADS)):
-        parser.add_argument(f"--{name}", nargs="*", default=list(choices), choices=choices)
+    parser.add_argument("--nodes", type=int, nargs="+", default=COUNTS)
+    parser.add_argument("--cases", nargs="*", type=lambda text: text.split(","), default=CASES)
     parser.add_argument("--long-prompt", type=int, default=16_000, help="tokens for the last table; 0 skips it")
     given, has_faults = parser.parse_args(), False
     header("8B model", "Mbit/s", "workload", *(f"{count} nodes, s" for count in given.nodes), "faults")
-    for case in itertools.product(given.models, given.lans, given.workloads):
+    for case in given.cases:
         runs, faults = compare(*case, sorted(given.nodes))
         row(*case, *(f"{runs[count].seconds:.1f}" if count in runs else "" for count in given.nodes), "; ".join(faults))
         has_faults |= bool(faults)

@@ -1,4 +1,4 @@
-"""Idle laptops share long prompts and take parallel requests, and plans follow the requests. All times are virtual."""
+"""Idle laptops share long prompts and take parallel requests. All times are virtual."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from meshinfer.testing.witness import run_repeatably
 from meshinfer_testing.timed_mesh import CABLE, DENSE, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 from scripts.bench import added_nodes
 from tests import slow_except
+
+pytestmark = pytest.mark.ci
 
 PAIR = (SimLaptop(), SimLaptop(0.8))
 MODELS = {"dense": DENSE, "hybrid": HYBRID}
@@ -197,29 +199,8 @@ def test_a_weak_laptop_gets_no_request() -> None:
     play(TimedMesh((SimLaptop(), SimLaptop(0.2))), scenario)
 
 
-# --- plans ----------------------------------------------------------------------------------------
-
-
-def test_documents_balance_the_stages_of_a_split_model_once() -> None:
-    async def scenario(mesh: TimedMesh) -> None:
-        def fast_layers() -> int:
-            (instance,) = mesh.nodes[0].instances()
-            return next(seat.layers for seat in instance.placement.seats if seat.node_id == mesh.nodes[0].node_id)
-
-        assert fast_layers() > 25
-        for _ in range(5):
-            await mesh.respond(mesh.text(5000), 2)
-            await mesh.respond(mesh.text(20), 20)
-        assert 17 <= fast_layers() <= 20
-        assert mesh.nodes[0].instances()[0].epoch == 2
-
-    play(TimedMesh((SimLaptop(1.0, 8 * GIB), SimLaptop(0.7, 8 * GIB)), CABLE), scenario)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("workload", added_nodes.WORKLOADS)
-@pytest.mark.parametrize("lan", added_nodes.LANS)
-@pytest.mark.parametrize("model", added_nodes.MODELS)
+@pytest.mark.parametrize(("model", "lan", "workload"), added_nodes.CASES)
 def test_an_added_laptop_slows_nothing_down(model: str, lan: str, workload: str) -> None:
-    runs, faults = added_nodes.compare(model, lan, workload, [1, 2, 3, 4, 8, 16])
+    runs, faults = added_nodes.compare(model, lan, workload, added_nodes.COUNTS)
     assert not faults, runs

@@ -235,6 +235,7 @@ class ControlApi(Endpoints):
         while len(self._shown) > MOST_SHOWN:
             self._shown.popitem(last=False)
         cards = await facts_in_time(self._backend.card_for_plan, [model_id] if preview.plans else [])
+        card, source = cards.get(model_id), "recent" if preview.recent_workload else "default"
         return await json_made_in_thread(
             lambda: {
                 "previews": preview_to_json(model_id, preview, topology),
@@ -242,15 +243,9 @@ class ControlApi(Endpoints):
                 "losses": losses_to_json(preview.losses),
                 "download": preview.download and download_to_json(preview.download, stated_rate),
                 "evicts": list(preview.evicts),
-                "workload": "requested"
-                if place.workload.has_chosen_sizes
-                else "recent"
-                if preview.follows_requests
-                else "default",
-                "shared_prefill": self._shared_prefill(place, preview.plans[0], cards[model_id], topology)
-                if cards
-                else None,
-                "remarks": _remarks_to_json(topology, cards[model_id], preview.plans[0].placement) if cards else [],
+                "workload": "requested" if place.workload.has_chosen_sizes else source,
+                "shared_prefill": card and self._shared_prefill(place, preview.plans[0], card, topology),
+                "remarks": _remarks_to_json(topology, card, preview.plans[0].placement) if card else [],
             }
         )
 

@@ -18,9 +18,9 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import plan_for, validate_placement
+from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.recent_requests import for_recent_requests
+from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
@@ -181,13 +181,10 @@ class NextPlacements:
         query = PlanQuery(
             topology, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk, running=kept
         )
-
-        origins = self._this_node.mesh.topology()
+        sizes = recent_sizes(self._this_node.mesh.topology(), card.model_id, workload.first_prompt_tokens)
 
         def plan_on(nodes: Topology) -> Preview:
-            return for_recent_requests(
-                lambda each: plan_for(replace(query, topology=nodes, workload=each)), workload, origins, card.model_id
-            )
+            return for_recent_requests(replace(query, topology=nodes), sizes)
 
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)

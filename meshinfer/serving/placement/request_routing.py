@@ -26,7 +26,7 @@ from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.recent_requests import RequestHistory, typical_sizes
+from meshinfer.planning.recent_requests import RequestWindow, typical_sizes
 from meshinfer.planning.repair import taken_over
 from meshinfer.planning.restore import cache_move_seconds
 from meshinfer.planning.routing import RemainingWork, end_seconds
@@ -71,6 +71,8 @@ class RoutedRequest:
     """Where it runs or is about to."""
     position: int = 0
     """Tokens of its prompt and its output that are cached or computed there."""
+    cached_tokens: int | None = None
+    """Its cache hit. None before its first token."""
 
     def work_from(self, position: int) -> RemainingWork:
         prompt = len(self.request.prompt_ids)
@@ -102,7 +104,7 @@ class RequestRouting:
     def __init__(self, this_node: ThisNode, planner: PlannerClient) -> None:
         self._node, self._planner = this_node, planner
         self.warm = WarmInstances()
-        self._recent = RequestHistory()
+        self._recent = RequestWindow()
         self._requests: list[RoutedRequest] = []
         self._ended = deque[tuple[float, _Site]](maxlen=256)
         self._extras: dict[_Site, _Extra] = {}
@@ -111,11 +113,14 @@ class RequestRouting:
 
     async def run(self) -> None:
         async with trio.open_nursery() as self._nursery:
-            await trio.sleep_forever()
+            while True:
+                await trio.sleep(RETRY_SECONDS)
+                if self._recent.expire(self._node.mesh.topology(), self._node.node_id, trio.current_time()):
+                    self._node.announce(request_sizes=self._recent.announced())
 
     @contextmanager
     def tracking(self, request: GenerateRequest) -> Generator[RoutedRequest]:
-        """The request counts as load while this context is open."""
+        """The request counts as load while this context is open, and then as a recent one."""
         _, output_tokens = typical_sizes(self._node.mesh.topology(), request.model_id)
         routed = RoutedRequest(request, min(output_tokens, request.max_new_tokens))
         self._requests.append(routed)
@@ -124,12 +129,15 @@ class RequestRouting:
         finally:
             self._requests.remove(routed)
             self._ended.append((trio.current_time(), (request.model_id, routed.node_ids)))
+            if request.shares_caches and request.guesses and routed.cached_tokens is not None:  # not for measurements
+                self._record(routed, routed.cached_tokens)
 
-    def completed(self, model_id: ModelId, prompt_tokens: int, output_tokens: int) -> None:
-        """See `RequestHistory.add`."""
-        self._recent.add(model_id, prompt_tokens, output_tokens)
-        if (sizes := self._recent.announced()) != self._node.own_card().request_sizes:
-            self._node.announce(request_sizes=sizes)
+    def _record(self, routed: RoutedRequest, cached_tokens: int) -> None:
+        prompt_tokens = len(routed.request.prompt_ids)
+        sizes = prompt_tokens - cached_tokens, routed.position + 1 - prompt_tokens, cached_tokens
+        self._recent.add(routed.request.model_id, *sizes, trio.current_time())
+        if (announced := self._recent.announced()) != self._node.own_card().request_sizes:
+            self._node.announce(request_sizes=announced)
 
     def busy_nodes(self, own: GenerateRequest) -> set[NodeId]:
         """The nodes that serve other requests of this node."""

@@ -4,7 +4,8 @@ Nodes correct their cards by what their runners measure (`serving.machine.thrott
 elected planner predicts it again from these cards, for the sizes of recent requests, and compares it with the best other
 placement. It moves the instance when
 
-- that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report, and
+- that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report
+  (`LEAST_PIPELINE_GAIN` for a pipeline; if that mostly prefills, by the prediction alone), and
 - sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem. The cost includes
   the KV caches of the running sessions: their transfer, or their prefill if that is faster or the only way.
 
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import fsum
 
 import trio
@@ -28,7 +29,6 @@ from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.engines import MLX_ALONE
 from meshinfer.planning.measured import has_device_speeds, has_speeds
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
@@ -47,15 +47,15 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 2.0
 LEAST_GAIN = 1.5
 """Probes of equal machines differ by a factor of up to 1.3. Raising it prevents moves that would only rebalance layers."""
-LEAST_PREFILL_GAIN = 1.2
-"""The same for a pipeline that mostly prefills. Its slowest stage decides, so a few layers make this difference."""
+LEAST_PIPELINE_GAIN = 1.2
+"""The same for new cuts of a measured pipeline, once its requests are known. A mean prompt understates the overlap of long ones."""
 MOVE_SECONDS = 10.0
 """Cost of a move besides bringing files and KV caches: loading layers, and the pause. It doubles with each move."""
 CALM_SECONDS = 3600.0
 """Moves that are this old no longer raise the cost of the next one."""
 PLAN_SECONDS = 20.0
 """Interval between plans for an instance that has no faster placement, unless the speed of one of its nodes changes,
-or a node joins or has measured itself."""
+or the sizes of requests do, or a node joins or has measured itself."""
 
 
 @dataclass(slots=True)
@@ -77,16 +77,14 @@ class Patience:
         return True
 
 
-def _waits_for_prompts(running: Prediction) -> bool:
-    """Whether a measured pipeline spends most of its time on prompts of several chunks. Decode steps say little about that."""
-    is_long = running.prompt_tokens > PREFILL_CHUNK_TOKENS and 2 * running.ttft_seconds > running.request_seconds
-    return is_long and len(running.stages) > 1 and not any(stage.assumed for stage in running.stages)
+def _is_measured_pipeline(prediction: Prediction) -> bool:
+    return len(prediction.stages) > 1 and prediction.is_measured
 
 
 def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
     """How many times as fast `other` is. Assumed speeds are slow on purpose, so the measured steps must confirm it."""
-    if _waits_for_prompts(running):
-        return running.objective_seconds / other.objective_seconds
+    if _is_measured_pipeline(running) and 2 * running.ttft_seconds > running.request_seconds:
+        return running.objective_seconds / other.objective_seconds  # the reported steps are those of decode
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
     stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
     all_reduces = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
@@ -194,21 +192,17 @@ class SlowPlacements:
         workload = Workload(placement.context_tokens, placement.concurrency, images=placement.vision)
         constraints = Constraints.like(placement)
         preview = await self._candidates.preview(topology.without(left_out), card, workload, constraints)
-        if not (preview.plans and (assumed := preview.plans[0].prediction)):
-            return None
-        workload = replace(workload, prompt_tokens=assumed.prompt_tokens, output_tokens=assumed.output_tokens)
-        running = predict_placement(placement, topology, card, workload)
+        running = predict_placement(placement, topology, card, preview.recent_workload or workload)
+        is_recut = preview.recent_workload is not None and _is_measured_pipeline(running)
+        stays_whole = is_recut and len(preview.plans[0].placement.stages) == 1
         gains = [
             (each, gain(instance, running, each.prediction))
             for each in preview.plans
             if each.prediction and each.placement != placement and not uses_any(each.placement, topology.blocked)
             if each.placement.engines == MLX_ALONE or is_measured(topology, each.placement)
+            if not stays_whole or len(each.placement.stages) == 1
         ]
-        clear = [
-            (each, times)
-            for each, times in gains
-            if times >= (LEAST_PREFILL_GAIN if _waits_for_prompts(running) else LEAST_GAIN)
-        ]
+        clear = [(each, times) for each, times in gains if times >= (LEAST_PIPELINE_GAIN if is_recut else LEAST_GAIN)]
         if not clear:
             return None
         tokens = max((report.cached_tokens for report in instance.reports if report), default=0)

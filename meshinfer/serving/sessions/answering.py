@@ -77,7 +77,6 @@ class Answering:
         self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
         self._waits_for = ""
         self._routed = RoutedRequest(self.request, 1)
-        self._cached_tokens = 0
         self._cache_rules = self.this_node.own_card().cache_rules
         self._prefill = self.sharing and SharedPrefill(self.sharing, self.request, self._stores_cache)
 
@@ -87,18 +86,13 @@ class Answering:
         Raises:
             MeshinferError: why there is no further attempt.
         """
-        request, workload = self.request, self.request.workload
-        prompt_tokens = len(request.prompt_ids) if len(request.prompt_ids) > workload.prompt_tokens else 0
+        request, workload, prompt_tokens = self.request, self.request.workload, len(self.request.prompt_ids)
         workload = replace(workload, images=workload.images or bool(request.images), first_prompt_tokens=prompt_tokens)
         self.request = replace(request, workload=workload)
         tracking = self.routing.tracking(self.request) if self.routing else nullcontext(self._routed)
         with self.planner.eviction.claim() as wait_for, tracking as self._routed:
             await self._give_way()
             await self._attempt_until_done(wait_for)
-        if (
-            self.routing and request.shares_caches and request.guesses and (emitted := len(self.attempts.log.emitted))
-        ):  # not for measurements
-            self.routing.completed(request.model_id, len(request.prompt_ids) - self._cached_tokens, emitted)
 
     async def _give_way(self) -> None:
         """Wait while older requests wait for this model's memory."""
@@ -390,7 +384,7 @@ class Answering:
         cached = self._prefill.own_hit(token.cached_tokens) if self._prefill else token.cached_tokens
         self._routed.position = len(self.request.prompt_ids) + token.index
         if instance and token.index == 0:
-            self._cached_tokens = cached
+            self._routed.cached_tokens = cached
             self._remember_prefix(instance)
         helpers = self._prefill.helper_ids if self._prefill else ()
         nodes, logprobs = instance.placement.node_ids if instance else (), (token.logprob, token.top_logprobs)
