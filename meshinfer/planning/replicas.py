@@ -7,7 +7,7 @@ It is on another machine, and has the seat's engine. The first difference in thi
     1. it has a store for blocks
     2. it has no seat of the placement. Such a node counts only if it has room for the seat
     3. it is the backup already, as its card says
-    4. it has room for the seat, beside its own
+    4. it has room for the seat, beside its own, or runs another instance with the same layers
     5. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
     6. it has the files
     7. it is faster, if the seat is a whole model: its standby also shares prefills and takes parallel requests
@@ -56,7 +56,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         is_backup = backup_report(card, placement, seat) is not None
         stores = has_files(card, placement, seat.start, seat.end, seat.rank, seat.ranks)
         has_disk = stores or card.disk_free_bytes is None or card.disk_free_bytes >= file_bytes
-        has_room = is_backup or (has_disk and _free_bytes(card, engine) >= need_bytes)
+        has_room = is_backup or _runs_whole(card, placement) or (has_disk and _free_bytes(card, engine) >= need_bytes)
         has_seat = card.node_id in distances
         if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
             continue
@@ -100,6 +100,14 @@ def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCar
     """See `BackupReport.uses_blocks`. `own` is the seat's node."""
     del placement, seat  # with either engine, blocks pass between a CPU and a GPU
     return own.stores_cache and backup.stores_cache
+
+
+def _runs_whole(card: NodeCard, placement: Placement) -> bool:
+    """Whether both `placement` and an instance on this node have the same language model on a single seat."""
+    whole = {(each.model_id, each.model_digest) for each in card.placements if len(each.seats) == 1}
+    return (
+        len(placement.seats) == 1 and not placement.embedder and (placement.model_id, placement.model_digest) in whole
+    )
 
 
 def _flops(card: NodeCard) -> float:

@@ -1,19 +1,27 @@
-"""Predicts when a request would end at an instance, beside the others there. Pure.
+"""Predicts when a request would end at an instance, beside the others there, and chooses among instances. Pure.
 
 An instance shares its time equally between its prompts and its batch of decoding sessions (`pipeline.fair_share`). So another
 request delays this one by its own prefill, but by no more than this one's work.
+
+A request leaves the model's first instance only if it ends no later elsewhere. Among those instances, the delay that it
+causes others counts too. The sum alone would send the last request of a burst to a slow node, and its client waits for all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
+
+SWITCH_SHARE = 0.05
+"""A request leaves the instance with its cached prefix only for this gain. Lowering it moves chats between equal nodes."""
+SLOWER_MARGIN = 0.25
+"""The further time that a slower instance needs counts this much more, because the response may be longer than expected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,12 +32,30 @@ class RemainingWork:
     output_tokens: int
     context_tokens: int
     """Its share of the KV pool."""
+    awaited_tokens: int = 0
+    """A common prefix that another request computes first. It is not in `prompt_tokens`."""
 
 
-def end_seconds(
+@dataclass(frozen=True, slots=True)
+class RequestForecast:
+    """The predicted times of a new request at one instance."""
+
+    end_seconds: float
+    """Until its last token."""
+    delay_seconds: float
+    """What all other requests there lose together."""
+    alone_seconds: float
+    """Its own work."""
+
+    def after(self, seconds: float) -> RequestForecast:
+        """The same request, if it first waits for a load or a transfer."""
+        return replace(self, end_seconds=self.end_seconds + seconds)
+
+
+def forecast(
     placement: Placement, topology: Topology, card: ModelCard, own: RemainingWork, others: Sequence[RemainingWork]
-) -> float:
-    """The time until the last token of a new request."""
+) -> RequestForecast:
+    """The times of a new request beside `others`."""
     tokens = sum(each.context_tokens for each in (own, *others))
     slots = max(1, min(placement.concurrency, placement.pool_tokens * (len(others) + 1) // tokens))
     batch = min(slots, len(others) + 1)
@@ -38,12 +64,32 @@ def end_seconds(
     token_seconds, step_seconds = speeds.ttft_seconds / speeds.prompt_tokens, batch / speeds.tokens_per_second
 
     def seconds(work: RemainingWork) -> float:
-        return work.prompt_tokens * token_seconds + work.output_tokens * step_seconds
+        return (work.awaited_tokens + work.prompt_tokens) * token_seconds + work.output_tokens * step_seconds
 
-    ordered = sorted(others, key=seconds)
+    ordered, prefill = sorted(others, key=seconds), own.prompt_tokens * token_seconds
     before, beside = ordered[: len(others) + 1 - batch], ordered[len(others) + 1 - batch :]
     queue = sum(each.prompt_tokens * token_seconds for each in before)
     queue += sum(each.output_tokens * step_seconds for each in before[::-batch])  # one wait for each full batch
     prompts = sum(min(each.prompt_tokens * token_seconds, seconds(own)) for each in beside)
     decoding = max((each.output_tokens * speeds.tpot_seconds for each in beside if not each.prompt_tokens), default=0.0)
-    return queue + prompts + min(decoding, own.prompt_tokens * token_seconds) + seconds(own)
+    row_seconds = max(0.0, step_seconds - speeds.tpot_seconds) / max(1, len(beside))
+    batching = row_seconds * sum(min(each.output_tokens, own.output_tokens) for each in beside)
+    alone = prefill + own.output_tokens * speeds.tpot_seconds
+    return RequestForecast(
+        end_seconds=queue + prompts + min(decoding, prefill) + batching + alone,
+        delay_seconds=batching + sum(min(prefill, seconds(each)) for each in beside),
+        alone_seconds=alone + own.awaited_tokens * token_seconds,
+    )
+
+
+def best_forecast(forecasts: Sequence[RequestForecast], warmest: int = 0) -> int:
+    """The index of the instance to use. The model's first one has index 0, and `warmest` has the longest cached prefix."""
+    first = forecasts[0]
+
+    def rank(index: int) -> tuple[bool, float]:
+        each = forecasts[index]
+        end_seconds = each.end_seconds + SLOWER_MARGIN * max(0.0, each.alone_seconds - first.alone_seconds)
+        cost = (end_seconds + each.delay_seconds) * (1 if index == warmest else 1 + SWITCH_SHARE)
+        return end_seconds > first.end_seconds, cost
+
+    return min(range(len(forecasts)), key=rank)

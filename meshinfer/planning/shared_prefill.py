@@ -41,7 +41,7 @@ HELPER_FACTOR = 1.04
 PAYBACK_PROMPTS = 20
 """Layers are fetched for a helper if so many prompts of this size save that time."""
 HEADROOM = 0.1
-"""Share of a node's usable memory that a standby or a helper leaves free: twice the smallest change that a node announces."""
+"""Share of a node's usable memory that a runner which only adds speed leaves free: twice the smallest announced change."""
 
 _SETUP_SECONDS = 0.2
 _ROUND_TRIPS = 12

@@ -110,15 +110,23 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
     return tuple(found)
 
 
-def keeping_order(instance: Instance) -> tuple[bool, bool, InstanceId]:
+def keeping_order(instance: Instance) -> tuple[bool, int, bool, InstanceId]:
     """Sort key of a model's instances, the same on every node. The first gets single queries, and stays when all are idle."""
     is_first = instance.instance_id == instance_id_for(instance.placement.model_id)
-    return not instance.placement.is_fixed, not is_first, instance.instance_id
+    return not instance.placement.is_fixed, instance.placement.copy_depth, not is_first, instance.instance_id
+
+
+def is_copy_of(copy: Placement, source: Placement) -> bool:
+    """Whether `copy` was added for speed, and `source` has the same weights and precedes it."""
+    is_same_model = (copy.model_id, copy.model_digest) == (source.model_id, source.model_digest)
+    return is_same_model and not copy.is_fixed and copy.copy_depth > source.copy_depth
 
 
 def can_stand_in(other: Instance, instance: Instance) -> bool:
-    """Whether `other` can take over all work of an instance on a single node at once. Never if a user chose that node."""
+    """Whether `other` can take over all work of a copy, or of an instance on a single node. Never if a user chose that node."""
     own, theirs = instance.placement, other.placement
+    if is_copy_of(own, theirs):
+        return other.state == "ready"
     is_same_model = (own.model_id, own.model_digest) == (theirs.model_id, theirs.model_digest)
     if own.is_fixed or len(own.seats) > 1 or not is_same_model or other.instance_id == instance.instance_id:
         return False

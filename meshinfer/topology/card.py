@@ -319,6 +319,8 @@ class NodeCard:
     """For each device that is not used because it has failed: what happened, and what to do."""
     model_records: ShortText | None = field(default=None, kw_only=True)
     """A digest of its names of models (`wire.model_records`); empty if it has none. None for earlier releases."""
+    takes_copies: bool = field(default=False, kw_only=True)
+    """It runs extra instances of language models, and frees them. False for earlier releases, and if `instances_per_model` is 1."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

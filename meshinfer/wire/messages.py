@@ -128,6 +128,8 @@ class Place:
     second then does not shrink it."""
     is_fixed: bool = False
     """See `Placement.is_fixed`."""
+    copy_depth: Annotated[int, between(0, 2**53)] = 0
+    """See `Placement.copy_depth`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +222,8 @@ class IdleTime:
 
     is_idle: bool
     seconds: Annotated[float, finite(0)] = 0.0
+    unused_seconds: Annotated[float, finite(0)] | None = None
+    """The real time without sessions: an extra instance always counts as long idle. None: as `seconds`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -128,7 +128,7 @@ class SeatBlocks:
         is_off = self._nursery is None or not own.stores_cache or own.draining
         if is_off or (ask.awaited == "prompt" and self._is_settled(scope)):
             return CacheLag(is_settled=True)
-        card, stored_tokens = (await self._node.model_cards.get(placement.model_id)).card, 0
+        card, stored_tokens, kind = (await self._node.model_cards.get(placement.model_id)).card, 0, None
         if ask.conversation is not None:
             if not (block_format := self._block_format(placement, index)):
                 return CacheLag()
@@ -151,6 +151,8 @@ class SeatBlocks:
         pull.hurry(keys)
         with trio.move_on_after(POLL_SECONDS):
             await pull.wait_for(keys)
+        if kind and ask.conversation:  # with the old length, the blocks that have arrived would look like a gap
+            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, ask.conversation))
         return await self._lag(ask, pull, keys, card, stored_tokens)
 
     def _refresh_seconds(self, ask: AwaitBlocks, card: ModelCard, stored_tokens: int) -> float:

@@ -3,13 +3,13 @@
     requests queue, and the model fits again on other nodes    another instance is placed, but not on far slower nodes
     that instance is split, and has been idle for a minute     it is freed
     an extra instance of an embedder has been, too              it is freed, by its own node
-    one of a language model (`request_routing`) is idle        the same, later; at once if memory is short, or on battery
+    one of a language model (`extra_placing`) is idle          the same, later; at once if memory is short, or on battery
     a model has been idle for the `--keep-alive` of a node     it is unloaded, unless a node pins it
     … or for as long as the latest request that said so
     a pull has replaced the weights of an idle instance        it is freed
 
-The node of an instance's first stage decides about it, because it knows at once how many sessions run and wait there. An
-additional instance is freed by the node that had it placed; if that node is lost, it stays like any other.
+The node of an instance's first stage decides about it, because it knows at once how many sessions run and wait there. A
+split instance that a queue has added is freed by the node that had it placed, or else like any extra one.
 The first stage's `SeatLedger` measures idle time. It also notices requests between two polls.
 """
 
@@ -26,6 +26,8 @@ import trio
 from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.extra_instances import is_overcommitted
+from meshinfer.planning.shared_prefill import shares_processor
 from meshinfer.planning.slow_nodes import slow_nodes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
@@ -91,7 +93,11 @@ class Demand:
 
     async def run(self) -> None:
         settings = self._this_node.settings
-        self._this_node.announce(keep_alive_seconds=settings.keep_alive_seconds, pinned=settings.pinned_models)
+        self._this_node.announce(
+            keep_alive_seconds=settings.keep_alive_seconds,
+            pinned=settings.pinned_models,
+            takes_copies=settings.instances_per_model > 1,
+        )
         async with trio.open_nursery() as tasks:
             while True:
                 await sleep_to_tick(LOOK_SECONDS)
@@ -108,8 +114,10 @@ class Demand:
                 self._queue_since = {key: self._queue_since.get(key, now) for key in crowded}
                 self._asked = {key: asked for key, asked in self._asked.items() if self._this_node.instance(key)}
                 for instance in own:
-                    if self._is_unneeded(instance, now):
+                    if self._is_unneeded(instance):
                         tasks.start_soon(self._free, instance)
+                    elif self._idle_seconds(instance) >= (seconds := self._keep_alive_seconds(instance, now)):
+                        tasks.start_soon(self._free_with_copies, instance, seconds)
                     elif self._needs_another(instance, instances, now):
                         self._retry_at[instance.placement.model_id] = now + RETRY_SECONDS
                         tasks.start_soon(self._add, instance, instances)
@@ -117,24 +125,33 @@ class Demand:
     def _has_queue(self, instance: Instance) -> bool:
         return not instance.placement.embedder and self._own_sessions(instance) > instance.placement.concurrency
 
-    def _is_unneeded(self, instance: Instance, now: float) -> bool:
-        idle_seconds = self._planner.idle_seconds(instance.instance_id)
-        if idle_seconds is None or (instance.placement.embedder and idle_seconds < LOOK_SECONDS):  # between batches
-            return False
-        own = self._this_node.own_card()
-        is_wanted_back = own.on_battery or own.memory_promised_bytes > own.memory_usable_bytes
-        spare_seconds = SPARE_SECONDS if instance.placement.embedder else 0.0 if is_wanted_back else EXTRA_SECONDS
-        if self._this_node.is_outdated(instance) or (
-            idle_seconds >= spare_seconds and self._planner.is_extra(instance)
-        ):
+    def _idle_seconds(self, instance: Instance) -> float:
+        """Negative if it is busy."""
+        seconds = self._planner.idle_seconds(instance.instance_id)
+        if seconds is None or (instance.placement.embedder and seconds < LOOK_SECONDS):  # between batches
+            return -1.0
+        return seconds
+
+    def _is_unneeded(self, instance: Instance) -> bool:
+        idle_seconds = self._idle_seconds(instance)
+        if idle_seconds >= 0 and self._this_node.is_outdated(instance):
             return True
+        if not self._planner.is_extra(instance):
+            return False
+        if instance.placement.embedder:
+            return idle_seconds >= SPARE_SECONDS
+        nodes = [self._this_node.mesh.topology().by_id[each] for each in instance.placement.node_ids]
+        spare_seconds = 0.0 if any(each.on_battery for each in nodes) else EXTRA_SECONDS
+        return idle_seconds >= spare_seconds or any(map(is_overcommitted, nodes))
+
+    def _keep_alive_seconds(self, instance: Instance, now: float) -> float:
         cards = self._this_node.mesh.topology().by_id
         of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
         asked, asked_at = self._asked.get(instance.instance_id, (math.inf, -math.inf))
         if asked and now < asked_at + SETTLE_SECONDS:  # the runner may not have reported that request yet
-            return False
+            return math.inf
         keep_alive = min((limit for limit in of_nodes if limit), default=math.inf)
-        return instance.placement.model_id not in self._this_node.pinned() and idle_seconds >= min(keep_alive, asked)
+        return math.inf if instance.placement.model_id in self._this_node.pinned() else min(keep_alive, asked)
 
     def _needs_another(self, instance: Instance, instances: Sequence[Instance], now: float) -> bool:
         same = [each for each in instances if each.placement.model_id == instance.placement.model_id]
@@ -154,7 +171,11 @@ class Demand:
         placement = crowded.placement
         replicas = (each.placement for each in instances if each.placement.model_id == placement.model_id)
         used = {node for each in replicas for node in each.node_ids}
-        used |= {card.node_id for card in self._this_node.mesh.topology().nodes if card.on_battery}
+        cards = self._this_node.mesh.topology().nodes
+        serving = [each for each in cards if each.node_id in used]
+        used |= {
+            each.node_id for each in cards if each.on_battery or any(shares_processor(each, other) for other in serving)
+        }
         if self._this_node.staying() <= used:
             return
         workload = Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)
@@ -165,7 +186,7 @@ class Demand:
             ):  # waiting for a slot takes less time than an answer of a slow node
                 used |= slow_nodes(self._this_node.mesh.topology(), card, placement).keys()
             constraints = replace(Constraints.like(placement), exclude=tuple(sorted(used))[:256])
-            ask = Place(placement.model_id, workload, constraints)
+            ask = Place(placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1)
             added = await self._planner.see(await self._planner.place(ask))
         except MeshinferError as error:
             log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)
@@ -176,7 +197,7 @@ class Demand:
     async def _free_when_spare(self, instance_id: InstanceId) -> None:
         node = self._this_node
         while instance := node.instance(instance_id):
-            if self._planner.is_extra(instance):  # its own node frees it
+            if len(instance.placement.seats) == 1 and self._planner.is_extra(instance):  # its own node frees it
                 return
             idle_seconds = await self._planner.eviction.idle_seconds(instance)
             ready = (each for each in node.instances() if each.state == "ready" and each.instance_id != instance_id)
@@ -188,7 +209,17 @@ class Demand:
                 await self._free(instance)
             await trio.sleep(SPARE_SECONDS)
 
+    async def _free_with_copies(self, instance: Instance, keep_alive_seconds: float) -> None:
+        """A request at a copy also keeps the model loaded."""
+        copies = self._planner.copies_of(instance)
+        for each in copies:
+            if await self._planner.eviction.idle_seconds(each) <= keep_alive_seconds:
+                return
+        for each in (*copies, instance):
+            await self._free(each)
+
     async def _free(self, instance: Instance) -> None:
-        log.info("%s is idle: unloading it", instance.placement.model_id)
+        text = "freeing an extra instance of %s" if self._planner.is_extra(instance) else "%s is idle: unloading it"
+        log.info(text, instance.placement.model_id)
         with suppress(UnknownInstance):  # another node was faster
             await self._planner.delete(instance.instance_id, is_automatic=True)

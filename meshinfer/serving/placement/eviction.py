@@ -249,7 +249,7 @@ class Eviction:
                     if seat.node_id in cards and need > cards[seat.node_id].free_bytes(pool)
                 }
                 with suppress(MemoryInUse):  # it is the last one by now
-                    await self._evict([each for each in extras if each.placement.node_ids[0] in short], ask.model_id)
+                    await self._evict([each for each in extras if short & {*each.placement.node_ids}], ask.model_id)
                 return
 
     async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
@@ -380,7 +380,9 @@ class Eviction:
     async def idle_seconds(self, instance: Instance) -> float:
         """For how long an instance has been idle, according to its first stage. 0 if it is busy, or that is unknown."""
         answer = await self._ask(instance, IDLE_TIME)
-        return answer.seconds if answer else 0.0
+        if answer is None:
+            return 0.0
+        return answer.seconds if answer.unused_seconds is None else answer.unused_seconds
 
     async def _idle_times(self, instances: Sequence[Instance]) -> dict[InstanceId, IdleTime]:
         """Omits instances whose first stage does not support eviction."""
@@ -491,4 +493,6 @@ class Eviction:
         if method == EVICT and (instance := self._this_node.instance(ref.instance_id)):
             with trio.CancelScope(shield=True):  # a deletion that reaches only some nodes would be repaired
                 await self._planner.delete(instance, is_automatic=True)
-        return IdleTime(is_idle=True, seconds=seconds)
+        return IdleTime(
+            is_idle=True, seconds=seconds, unused_seconds=self._planner.idle_seconds(ref.instance_id) or 0.0
+        )

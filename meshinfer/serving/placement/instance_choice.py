@@ -11,9 +11,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import takewhile
 
-from meshinfer.base.ids import InstanceId, ModelId
-from meshinfer.serving.instances import Instance
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.serving.instances import Instance, is_copy_of
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,25 +84,46 @@ class InstanceChoice:
         )
 
     def best(
-        self, model_id: ModelId, tokens: int, begun: Begun | None, warm: InstanceId | None, *, images: bool = False
+        self,
+        model_id: ModelId,
+        tokens: int,
+        begun: Begun | None,
+        warm: InstanceId | None,
+        *,
+        images: bool = False,
+        avoid: frozenset[NodeId] = frozenset(),
     ) -> Instance | None:
         """The best known instance of a model; None if there is none.
 
         Instances with a large enough pool, and with a vision encoder for `images`, come first, even broken ones, since
         they can be repaired. Among equals, ready comes before loading, placing and broken, then the one that is `warm`, and
-        then the least busy one.
+        then the least busy one. One with a node that is silent or in `avoid` counts as broken.
         """
         order = {"ready": 0, "loading": 1, "placing": 2, "broken": 3}
         known = self._this_node.instances_of(model_id)
         if begun is None:
             known = [each for each in known if not self._this_node.is_outdated(each)]
+        known = [each for each in known if not self._is_deleted(each)]
+        usable = [each.placement for each in known if self._this_node.is_usable(each, avoid)]
+
+        def is_lost_copy(placement: Placement) -> bool:
+            return placement not in usable and any(is_copy_of(placement, each) for each in usable)
+
+        def state_of(instance: Instance) -> str:
+            if instance.placement not in usable:
+                return "broken"
+            # Its pool grows, which takes a moment. Its requests must not all move to another instance.
+            is_resizing = instance.epoch > 1 and all(each and each.progress == 1 for each in instance.reports)
+            has_run_here = begun and begun.instance and begun.instance.instance_id == instance.instance_id
+            return "ready" if is_resizing and has_run_here else instance.state
+
         return min(
-            (each for each in known if not self._is_deleted(each)),
+            (each for each in known if not is_lost_copy(each.placement)),
             key=lambda instance: (
                 begun is not None and instance.placement.model_digest != begun.model_digest,
                 images and not instance.placement.vision,
                 instance.placement.pool_tokens < tokens or (begun is not None and not begun.fits(instance)),
-                order[instance.state],
+                order[state_of(instance)],
                 # It may still hold the KV cache of a response in progress.
                 begun is None or begun.instance is None or instance.instance_id != begun.instance.instance_id,
                 instance.instance_id != warm or self._load(instance) >= 1,
@@ -126,7 +148,7 @@ class WarmInstances:
 
     def __init__(self) -> None:
         self._instances: OrderedDict[int, tuple[InstanceId, ...]] = OrderedDict()
-        """Keyed by the digest of a prompt prefix, least recently used first. Its latest instance comes last."""
+        """Keyed by the digest of a prompt prefix, least recently used first. The latest instance of each is its last."""
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
         """Call this when `instance_id` has prefilled these tokens."""
@@ -147,11 +169,10 @@ class WarmInstances:
         return found
 
     def cached_tokens(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId | None = None) -> int:
-        """The longest prefix of these tokens that an instance has prefilled. None stands for any."""
+        """The longest prefix of these tokens that an instance has computed, in whole blocks. None stands for any instance."""
         holders = (self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids))
-        return BLOCK_TOKENS * sum(
-            1 for _ in takewhile(lambda each: instance_id in each if instance_id else each, holders)
-        )
+        held = (instance_id in each if instance_id else bool(each) for each in holders)
+        return BLOCK_TOKENS * sum(takewhile(bool, held))
 
 
 def _prefixes(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:

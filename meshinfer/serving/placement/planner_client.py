@@ -42,6 +42,7 @@ from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
+from meshinfer.serving.placement.extra_placing import ExtraPlacing
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
 from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
@@ -79,7 +80,9 @@ class PlannerClient:
         self._local_planner = planner
         self.choice = InstanceChoice(this_node, planner.is_deleted)
         self.is_deleted, self.is_extra, self.idle_seconds = planner.is_deleted, planner.is_extra, planner.idle_seconds
-        self.stand_ins, self.node_waits = planner.stand_ins, planner.node_waits
+        self.stand_ins, self.copies_of = planner.stand_ins, planner.copies_of
+        self.extras = ExtraPlacing(this_node, planner)
+        self.node_waits = planner.node_waits
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)
@@ -122,7 +125,7 @@ class PlannerClient:
             if begun.instance is not None:
                 self._check_not_deleted(begun.instance)
 
-        best = partial(self.choice.best, model_id, tokens, begun, warm, images=workload.images)
+        best = partial(self.choice.best, model_id, tokens, begun, warm, images=workload.images, avoid=avoid)
 
         def usable() -> Instance | None:
             found = best()

@@ -48,7 +48,7 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
-from meshinfer.serving.instances import Instance, can_stand_in, is_extra_among
+from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
     Candidates,
@@ -180,6 +180,26 @@ class PlannerService:
                     return _placed(current)  # it works for other origins, and the link of this one may recover
                 raise
 
+    async def place_copy(self, source: Instance, plan: Plan) -> Placed:
+        """Place `plan` beside `source`, or as its next epoch if it has the same seats. Raises as `place` does.
+
+        The origin does this itself: an elected planner of an earlier release would drop `Placement.copy_depth`.
+        """
+        placement = plan.placement
+
+        async def candidates(silent: frozenset[NodeId]) -> Candidates:
+            await trio.lowlevel.checkpoint()
+            return [plan] if silent.isdisjoint(placement.node_ids) and not self.is_deleted(source) else [], ()
+
+        if placement.seats == source.placement.seats:
+            return await self._place_best(source.instance_id, source.epoch + 1, candidates, is_repair=True)
+        async with self._planning.hold(placement.model_id):
+            for each in self._not_deleted(placement.model_id):
+                if each.placement.node_ids == placement.node_ids:  # another origin was faster
+                    return _placed(each)
+            instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
+            return await self._place_best(instance_id, epoch, candidates, is_repair=False)
+
     async def fits(self, ask: Place, evicted: Sequence[Instance]) -> bool:
         """Whether there would be a placement for `ask` without the `evicted` instances."""
         card = await self._card_for(ask)
@@ -201,6 +221,11 @@ class PlannerService:
         node = self._this_node
         able = (each for each in self._not_deleted(instance.placement.model_id) if can_stand_in(each, instance))
         return [each for each in able if node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)]
+
+    def copies_of(self, instance: Instance) -> list[Instance]:
+        """The instances that were added beside this one for speed."""
+        known = self._not_deleted(instance.placement.model_id)
+        return [each for each in known if is_copy_of(each.placement, instance.placement)]
 
     def is_extra(self, instance: Instance) -> bool:
         """Whether the instance only adds speed."""
@@ -235,7 +260,9 @@ class PlannerService:
         await self._await_link_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
             old = self._this_node.instance(instance.instance_id, instance.epoch)
-            if (
+            if old and old.state == "broken" and len(old.placement.seats) > 1 and self.is_extra(old):
+                await self.delete(old, is_automatic=True)  # its other seats would wait for a repair
+            elif (
                 old
                 and old.state == "broken"
                 and not (self.stand_ins(old) if old.placement.embedder else self.is_extra(old))
@@ -365,9 +392,7 @@ class PlannerService:
             NoRoom, BadInput: it cannot be placed, even without `running`. Running instances are unaffected.
         """
         first, *others = running
-        if (
-            ask.placement and ask.least_pool_tokens
-        ):  # a pool that grows on its own seats needs no other instance's memory
+        if ask.placement and ask.placement.seats == first.placement.seats and not ask.is_fixed:  # only its pool changes
             others = [each for each in others if not self.is_extra(each)]
         card = await self._card_for(ask)
         freed = tuple(each.instance_id for each in (first, *others))
@@ -391,7 +416,7 @@ class PlannerService:
             # Without its draft model, the instance serves again, with the same responses.
             return await self._candidates.best_first(ask, replace(card, draft=None), instance_id, old, silent)
 
-        fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates)
+        fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates, ask.copy_depth)
         before = next(
             (each for each in self.node_waits.absences().interrupted() if each.instance_id == instance_id), None
         )
@@ -581,12 +606,14 @@ class PlannerService:
         return encode(await self.place(decode(Place, payload)))
 
 
-def _fixed_if(is_fixed: bool, search: _Search) -> _Search:
-    """`search`, with `Placement.is_fixed` set in its candidates."""
+def _fixed_if(is_fixed: bool, search: _Search, copy_depth: int = 0) -> _Search:
+    """`search`, with `Placement.is_fixed` and `copy_depth` set in its candidates."""
 
     async def marked(silent: frozenset[NodeId]) -> Candidates:
         plans, refusals = await search(silent)
-        return [replace(each, placement=replace(each.placement, is_fixed=is_fixed)) for each in plans], refusals
+        return [
+            replace(each, placement=replace(each.placement, is_fixed=is_fixed, copy_depth=copy_depth)) for each in plans
+        ], refusals
 
     return marked
 

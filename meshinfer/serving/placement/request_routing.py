@@ -1,63 +1,53 @@
 """Sends each request of this node where it is predicted to end first (`planning.routing`), also to an idle node.
 
-Such a node gets an *extra* instance, a copy of a model that runs whole on one node. It starts
+Such a node gets an extra instance (`extra_placing`). That starts
 
     at once     if the request ends sooner there although it waits for the load. A standby loads nothing
     meanwhile   when requests have lost as much time without it as its load takes
 
-An extra instance evicts nothing, and is neither repaired nor handed over. `demand` frees it.
+If requests at one instance share an uncached prefix, the oldest computes it. The others wait, and then read it from the disk.
 """
 
 from __future__ import annotations
 
-import logging
-import math
 from collections import defaultdict, deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from itertools import takewhile
 
 import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.planning.cost import HYSTERESIS
-from meshinfer.planning.downloads import fetches
+from meshinfer.base.polling import wait_until
+from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.planning.cost import TOKEN_BYTES, hop_seconds
 from meshinfer.planning.engine_choice import is_measured
-from meshinfer.planning.measured import UNMEASURED_DISK
+from meshinfer.planning.extra_instances import has_time_for
+from meshinfer.planning.measured import link_rates
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.recent_requests import RequestWindow, typical_sizes
-from meshinfer.planning.repair import taken_over
 from meshinfer.planning.restore import cache_move_seconds
-from meshinfer.planning.routing import RemainingWork, end_seconds
-from meshinfer.planning.shared_prefill import loaded_seat, shares_processor
-from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.planning.routing import RemainingWork, RequestForecast, best_forecast, forecast
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.reachability import within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
-from meshinfer.wire.messages import Place
-from meshinfer.wire.requests import GenerateRequest
+from meshinfer.wire.requests import GenerateRequest, Waiting
 
-log = logging.getLogger(__name__)
-
-PLACE_SECONDS = 0.5
-"""Expected time to place an instance whose layers are loaded."""
-PROCESS_SECONDS = 2.0
-"""The same for the start of a runner."""
 FETCH_SECONDS = 0.2
-"""The same for listing blocks and opening their channel."""
-RETRY_SECONDS = 120.0
-"""Least time between two extra instances of a model on one node. Lowering it lets models evict each other's more often."""
+"""Expected time to list blocks and to open their channel."""
+GROW_SECONDS = 5.0
+"""How long a request waits for a larger pool of an extra instance."""
 STALE_SECONDS = 5.0
 """For so long, a card may still count a session that has ended."""
-MOST_NODES = 8
-"""Idle nodes that are compared, which takes about 3 ms each."""
-
-_Site = tuple[ModelId, tuple[NodeId, ...]]
-"""Names an instance, also before it is placed."""
+_POLL_SECONDS = 0.05
+_SIGN_SECONDS = 1.0
+_EXPIRY_POLL_SECONDS = 120.0
 
 
 @dataclass(eq=False, slots=True)
@@ -71,240 +61,309 @@ class RoutedRequest:
     """Where it runs or is about to."""
     position: int = 0
     """Tokens of its prompt and its output that are cached or computed there."""
+    common_tokens: int = 0
+    """The prefix that an older request computes there."""
+    is_following: bool = False
+    """It waits for that prefix."""
+    emitted: int = 0
     cached_tokens: int | None = None
     """Its cache hit. None before its first token."""
 
     def work_from(self, position: int) -> RemainingWork:
         prompt = len(self.request.prompt_ids)
-        output = max(1, self.output_tokens // 2, self.output_tokens - max(0, position - prompt))
-        return RemainingWork(max(0, prompt - position), output, max(1, prompt, position))
+        emitted = max(0, position - prompt)
+        # A response that is long already tends to go on.
+        output = min(max(self.output_tokens - emitted, emitted), self.request.max_new_tokens - emitted)
+        return RemainingWork(max(0, prompt - position), max(1, output), max(1, prompt, position))
 
 
 @dataclass(frozen=True, slots=True)
 class _Option:
-    placement: Placement
-    instance: Instance | None
-    """None: it has to be placed."""
-    seconds: float
-    """Until the request ends, once the instance is ready."""
-    load_seconds: float = 0.0
-
-
-@dataclass(slots=True)
-class _Extra:
-    placement: Placement
-    began_at: float
+    target: Instance | Plan
+    times: RequestForecast
+    """From when the instance is ready."""
+    cached_tokens: int
     load_seconds: float
-    done: trio.Event = field(default_factory=trio.Event)
 
 
 class RequestRouting:
     """The requests of this node; `run` starts it."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerClient) -> None:
-        self._node, self._planner = this_node, planner
+        self._node, self._planner, self._extras = this_node, planner, planner.extras
         self.warm = WarmInstances()
         self._recent = RequestWindow()
         self._requests: list[RoutedRequest] = []
-        self._ended = deque[tuple[float, _Site]](maxlen=256)
-        self._extras: dict[_Site, _Extra] = {}
+        """The oldest first."""
+        self._ended = deque[tuple[float, ModelId, tuple[NodeId, ...]]](maxlen=256)
         self._lost_seconds = defaultdict[ModelId, float](float)
-        self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
-        async with trio.open_nursery() as self._nursery:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._extras.run)
             while True:
-                await trio.sleep(RETRY_SECONDS)
+                await trio.sleep(_EXPIRY_POLL_SECONDS)
                 if self._recent.expire(self._node.mesh.topology(), self._node.node_id, trio.current_time()):
                     self._node.announce(request_sizes=self._recent.announced())
 
     @contextmanager
     def tracking(self, request: GenerateRequest) -> Generator[RoutedRequest]:
         """The request counts as load while this context is open, and then as a recent one."""
-        _, output_tokens = typical_sizes(self._node.mesh.topology(), request.model_id)
-        routed = RoutedRequest(request, min(output_tokens, request.max_new_tokens))
+        routed = RoutedRequest(request, self._typical(request)[1])
         self._requests.append(routed)
         try:
             yield routed
         finally:
             self._requests.remove(routed)
-            self._ended.append((trio.current_time(), (request.model_id, routed.node_ids)))
+            self._ended.append((trio.current_time(), request.model_id, routed.node_ids))
             if request.shares_caches and request.guesses and routed.cached_tokens is not None:  # not for measurements
                 self._record(routed, routed.cached_tokens)
 
     def _record(self, routed: RoutedRequest, cached_tokens: int) -> None:
         prompt_tokens = len(routed.request.prompt_ids)
-        sizes = prompt_tokens - cached_tokens, routed.position + 1 - prompt_tokens, cached_tokens
+        sizes = prompt_tokens - cached_tokens, routed.emitted, cached_tokens
         self._recent.add(routed.request.model_id, *sizes, trio.current_time())
         if (announced := self._recent.announced()) != self._node.own_card().request_sizes:
             self._node.announce(request_sizes=announced)
 
     def busy_nodes(self, own: GenerateRequest) -> set[NodeId]:
-        """The nodes that serve other requests of this node."""
-        return {node for each in self._requests if each.request.session_id != own.session_id for node in each.node_ids}
+        """The nodes that compute for other requests of this node."""
+        others = (each for each in self._requests if each.request.session_id != own.session_id)
+        return {node for each in others if not each.is_following for node in each.node_ids}
 
-    async def route(self, routed: RoutedRequest, usual: Instance, tokens: int, avoid: frozenset[NodeId]) -> Instance:
+    async def route(
+        self,
+        routed: RoutedRequest,
+        usual: Instance,
+        tokens: int,
+        avoid: frozenset[NodeId],
+        waiting: Callable[[Waiting], None],
+    ) -> Instance:
         """The instance for a request that needs a pool of `tokens`. `usual` is a ready one, whose pool may have to grow."""
+        model_id = usual.placement.model_id
         if not routed.request.shares_caches and self._planner.is_extra(usual):  # a measurement of the first instance
             usual = min(self._planner.stand_ins(usual), key=keeping_order)
-        self._assign(routed, usual)
-        options = await self._options(routed, usual, tokens, avoid)
-        ready = min((each for each in options if each.instance), key=lambda each: each.seconds, default=None)
-        if ready is None or ready.instance is None:
+        has_choice = len(self._node.instances_of(model_id)) > 1 or self._wants_copy(routed, usual)
+        card = await self._card(usual.placement) if has_choice and routed.request.shares_caches else None
+        # No checkpoint until `assign`: the next request of a burst must see this one's choice.
+        options = self._options(routed, card, tokens, avoid) if card else []
+        if card is None or not options or not isinstance(first := options[0].target, Instance):
+            self.assign(routed, usual)
             return usual
-        best = min(options, key=lambda each: each.seconds + each.load_seconds)
-        if best.instance is None:
-            routed.node_ids = best.placement.node_ids
-            with trio.move_on_after(ready.seconds - best.seconds + best.load_seconds):
-                await self._start(best).done.wait()
-        elif (fastest := min(options, key=lambda each: each.seconds)).instance is None:
-            self._lost_seconds[usual.placement.model_id] += ready.seconds - fastest.seconds
-            if self._lost_seconds[usual.placement.model_id] > fastest.load_seconds:
-                self._start(fastest)
-        found = (each for each in self._usable(routed, usual, tokens, avoid) if each.placement == best.placement)
-        self._assign(routed, chosen := next(found, ready.instance))
+        ready = _best([each for each in options if isinstance(each.target, Instance)])
+        best, ideal = _best(options), _best(options, with_loads=False)
+        self.assign(routed, best.target)
+        if isinstance(best.target, Plan):
+            done = self._extras.start(first, best.target, best.load_seconds)
+            gain_seconds = max(best.load_seconds, ready.times.end_seconds - best.times.end_seconds)
+            with trio.move_on_after(best.load_seconds + gain_seconds):
+                await _wait(done.is_set, lambda: waiting(Waiting("queued", 0.0)))
+        elif isinstance(ideal.target, Plan):
+            self._lost_seconds[model_id] += ready.times.end_seconds - ideal.times.end_seconds
+            if self._lost_seconds[model_id] > ideal.load_seconds:
+                del self._lost_seconds[model_id]
+                self._extras.start(first, ideal.target, ideal.load_seconds)
+        chosen = (
+            await self._prepared(routed, best.target, card, tokens)
+            or await self._prepared(routed, ready.target, card, tokens)
+            or usual
+        )
+        self.assign(routed, chosen)
         return chosen
 
-    def _assign(self, routed: RoutedRequest, instance: Instance) -> None:
-        routed.node_ids, routed.position = instance.placement.node_ids, self._cached(routed, instance)
+    def assign(self, routed: RoutedRequest, target: Instance | Plan) -> None:
+        """Count the request as load of an instance from now on."""
+        routed.node_ids, routed.position = target.placement.node_ids, self._cached(routed, target)
+        routed.common_tokens = max(self._leaders(routed, target.placement).values(), default=0)
+
+    async def await_common_prefix(
+        self, routed: RoutedRequest, instance: Instance, waiting: Callable[[Waiting], None]
+    ) -> None:
+        """Wait while an older request computes the beginning of this one's prompt at `instance`."""
+        leaders = self._leaders(routed, instance.placement)
+        if not leaders or max(leaders.values()) <= routed.position:
+            return
+        leader = max(leaders, key=lambda each: leaders[each])
+        # A snapshot can lie in the next block, and is on the disk only a step later.
+        end = min(leaders[leader] + 2 * BLOCK_TOKENS, len(leader.request.prompt_ids))
+
+        def is_over() -> bool:
+            return leader.position >= end or leader not in self._requests or leader.node_ids != routed.node_ids
+
+        routed.is_following = True
+        await _wait(is_over, lambda: waiting(Waiting("prefill", leader.position / len(routed.request.prompt_ids))))
+        routed.is_following = False
 
     async def is_faster_elsewhere(self, routed: RoutedRequest, here: Instance, tokens: int) -> bool:
         """Whether a request that waits in a queue would end sooner at another ready instance."""
-        ready = (each for each in await self._options(routed, here, tokens, frozenset()) if each.instance)
-        best = min(ready, key=lambda each: each.seconds, default=None)
-        return best is not None and best.placement != here.placement
+        card = await self._card(here.placement) if routed.request.shares_caches else None
+        options = self._options(routed, card, tokens, frozenset()) if card else []
+        ready = [each for each in options if isinstance(each.target, Instance)]
+        return bool(ready) and _best(ready).target.placement != here.placement
 
-    def _usable(self, routed: RoutedRequest, usual: Instance, tokens: int, avoid: frozenset[NodeId]) -> list[Instance]:
-        node, images = self._node, routed.request.workload.images
-        return [
-            each
-            for each in sorted(node.instances_of(usual.placement.model_id), key=keeping_order)
-            if each.state == "ready" and node.is_usable(each, avoid) and not self._planner.is_deleted(each)
-            if each.placement.model_digest == usual.placement.model_digest
-            and each.placement.serves(tokens, images=images)
-        ]
-
-    async def _options(
-        self, routed: RoutedRequest, usual: Instance, tokens: int, avoid: frozenset[NodeId]
-    ) -> list[_Option]:
-        """Empty if there is nothing to choose."""
-        has_several = len(self._node.instances_of(usual.placement.model_id)) > 1
-        may_add = self._may_copy(usual.placement) and self._others(routed, usual.placement, usual)
-        if not (routed.request.shares_caches and (has_several or may_add)):
-            return []
-        card = (await self._node.model_cards.get(usual.placement.model_id)).card
-        # No further checkpoint: the next request of a burst must see this one's choice.
-        topology = self._node.mesh.topology()
-        usable = [
-            each
-            for each in self._usable(routed, usual, tokens, avoid)
-            if topology.by_id.keys() >= {*each.placement.node_ids}
-        ]
-        if not usable or card.digest != usual.placement.model_digest:
-            return []
-        first, cached = usable[0].placement, {each.instance_id: self._cached(routed, each) for each in usable}
-        warmest = max(usable, key=lambda each: cached[each.instance_id])
-
-        def seconds(placement: Placement, instance: Instance | None) -> float:
-            # An assumed speed is low on purpose, so it cannot be compared with a measured one.
-            priced = first if is_measured(topology, placement) and not is_measured(topology, first) else placement
-            here, most = cached[instance.instance_id] if instance else 0, cached[warmest.instance_id]
-            others = self._others(routed, placement, instance)
-            total = end_seconds(priced, topology, card, routed.work_from(here), others)
-            if most > here and routed.request.stores_cache:
-                fetch = FETCH_SECONDS + cache_move_seconds(warmest.placement, placement, topology, card, most - here)
-                total = min(total, fetch + end_seconds(priced, topology, card, routed.work_from(most), others))
-            return total * (1 - HYSTERESIS) if instance is warmest and not others else total  # a lone chat stays
-
-        options = [_Option(each.placement, each, seconds(each.placement, each)) for each in usable]
-        if self._may_copy(first) and self._others(routed, first, usable[0]):
-            copies = (
-                each
-                for each in self._copies(first, card, avoid)
-                if each[0].serves(tokens, images=routed.request.workload.images)
-            )
-            options += [_Option(each, None, seconds(each, None), load_seconds) for each, load_seconds in copies]
-        return options
-
-    def _cached(self, routed: RoutedRequest, instance: Instance) -> int:
-        return self.warm.cached_tokens(routed.request.model_id, routed.request.prompt_ids, instance.instance_id)
-
-    def _others(
-        self, routed: RoutedRequest, placement: Placement, instance: Instance | None
-    ) -> Sequence[RemainingWork]:
-        """The other requests at an instance. Cards only count those of other nodes, so each is taken as half a typical one."""
-        site, since = (placement.model_id, placement.node_ids), trio.current_time() - STALE_SECONDS
-        own = [each for each in self._requests if (each.request.model_id, each.node_ids) == site and each is not routed]
-        ended = sum(at > since and where == site for at, where in self._ended)
-        foreign = min(instance.sessions if instance else 0, 256) - len(own) - ended
-        prompt, output = typical_sizes(self._node.mesh.topology(), placement.model_id)
-        return [
-            *(each.work_from(each.position) for each in own),
-            *[RemainingWork(prompt // 2, output // 2, prompt)] * foreign,
-        ]
-
-    def _may_copy(self, placement: Placement) -> bool:
-        is_allowed = self._node.settings.instances_per_model > 1 and not placement.is_fixed
-        return is_allowed and len(placement.seats) == 1 and len(self._node.mesh.topology().nodes) > 1
-
-    def _copies(self, first: Placement, card: ModelCard, avoid: frozenset[NodeId]) -> Iterator[tuple[Placement, float]]:
-        """The extra instances that load or could be placed, each with the time until it is ready."""
-        node, now, topology = self._node, trio.current_time(), self._node.mesh.topology()
-        reached = within_reach(node) - avoid - node.blocked_paths.blocked(now)
-        extras = {nodes[0]: each for (model_id, nodes), each in self._extras.items() if model_id == first.model_id}
-        loading = {node_id: each for node_id, each in extras.items() if not each.done.is_set() and node_id in reached}
-        for each in loading.values():  # one that is late is expected to take as long again
-            yield each.placement, abs(each.began_at + each.load_seconds - now)
-        sites = {
-            *(each.placement.node_ids for each in node.instances_of(first.model_id)),
-            *((each,) for each in loading),
-        }
-        if len(sites) >= node.settings.instances_per_model:
-            return
-        used = [topology.by_id[node_id] for site in sites for node_id in site if node_id in topology.by_id]
-        idle = [
-            each
-            for each in topology.nodes
-            if each.node_id in reached and not (each.on_battery or any(seat.sessions for seat in each.seats))
-            if now >= (extras[each.node_id].began_at if each.node_id in extras else -math.inf) + RETRY_SECONDS
-            if not any(each is other or shares_processor(each, other) for other in used)
-        ]
-        for each in sorted(idle, key=lambda each: (not loaded_seat(each, first), -each.memory_free_bytes))[:MOST_NODES]:
-            plan = taken_over(first, 0, each.node_id, topology, card, node.settings.prefill_chunk_tokens)
-            if plan:
-                load_seconds = PROCESS_SECONDS + plan.memory[0].weight_bytes / (
-                    each.disk_bytes_per_second or UNMEASURED_DISK
-                )
-                load_seconds += sum(fetch.seconds for fetch in fetches(card, plan.placement, topology))
-                yield (
-                    plan.placement,
-                    PLACE_SECONDS + load_seconds * (loaded_seat(each, first) != plan.placement.seats[0]),
-                )
-
-    def _start(self, option: _Option) -> _Extra:
-        site = option.placement.model_id, option.placement.node_ids
-        if site not in self._extras or self._extras[site].done.is_set():
-            assert self._nursery is not None
-            self._extras[site] = _Extra(option.placement, trio.current_time(), option.load_seconds)
-            self._lost_seconds.pop(option.placement.model_id, None)
-            self._nursery.start_soon(self._place, self._extras[site])
-        return self._extras[site]
-
-    async def _place(self, extra: _Extra) -> None:
-        placement, watch = extra.placement, self._node.mesh.changes()
-        ask = Place(
-            placement.model_id, Workload(placement.context_tokens, placement.concurrency), Constraints(), placement
-        )
-        log.info(
-            "%s has parallel requests: adding an instance on %s",
-            placement.model_id,
-            self._node.called(placement.node_ids[0]),
-        )
+    async def _card(self, placement: Placement) -> ModelCard | None:
+        """None if it is unavailable. A loaded instance serves without it."""
         try:
-            instance = await self._planner.see(await self._planner.place(ask))
-            while instance and instance.state in {"placing", "loading"}:
-                await watch.changed()
-                instance = self._node.instance(instance.instance_id)
-        except MeshinferError as error:
-            log.info("%s gets no further instance: %s", placement.model_id, error)
-        extra.done.set()
+            card = await self._node.with_draft(
+                (await self._node.model_cards.get(placement.model_id)).card, placement.draft
+            )
+        except MeshinferError:
+            return None
+        return card if card.digest == placement.model_digest else None
+
+    async def _prepared(
+        self, routed: RoutedRequest, target: Instance | Plan, card: ModelCard, tokens: int
+    ) -> Instance | None:
+        """The ready instance on the target's nodes. An extra one has grown for its requests; the caller grows others."""
+        found = (each for each in self._node.instances_of(card.model_id) if _is_at(each, target))
+        if (instance := next(found, None)) and self._planner.is_extra(instance):
+            wanted = _pool_tokens(instance.placement, [routed.work_from(0), *self._others(routed, instance)])
+            with trio.move_on_after(GROW_SECONDS):
+                for size in (wanted, tokens):
+                    await self._extras.grow(instance.instance_id, card, size)
+            instance = self._node.instance(instance.instance_id)
+            if instance and instance.placement.pool_tokens < tokens:
+                return None
+        return instance if instance and instance.state == "ready" else None
+
+    def _wants_copy(self, routed: RoutedRequest, first: Instance) -> bool:
+        return self._extras.may_copy(first) and bool(self._others(routed, first))
+
+    def _usable(
+        self, request: GenerateRequest, card: ModelCard, tokens: int, avoid: frozenset[NodeId]
+    ) -> list[Instance]:
+        """The ready instances that could take a request, the model's first one first."""
+        node, cards = self._node, self._node.mesh.topology().by_id
+        blocked = node.mesh.out_of_reach() | node.blocked_paths.blocked(trio.current_time())
+
+        def is_available(instance: Instance) -> bool:
+            nodes = instance.placement.node_ids
+            return not self._planner.is_extra(instance) or (
+                blocked.isdisjoint(nodes) and all(has_time_for(cards[each], card.model_id) for each in nodes)
+            )
+
+        return [
+            each
+            for each in sorted(node.instances_of(request.model_id), key=keeping_order)
+            if each.state == "ready" and node.is_usable(each, avoid) and not self._planner.is_deleted(each)
+            if each.placement.model_digest == card.digest and each.placement.serves(0, images=request.workload.images)
+            if is_available(each) and (each.placement.pool_tokens >= tokens or self._extras.grown(each, card, tokens))
+        ]
+
+    def _options(self, routed: RoutedRequest, card: ModelCard, tokens: int, avoid: frozenset[NodeId]) -> list[_Option]:
+        if not (usable := self._usable(routed.request, card, tokens, avoid)):
+            return []
+        targets: list[tuple[Instance | Plan, float]] = [(each, 0.0) for each in usable]
+        if self._wants_copy(routed, usable[0]):
+            targets += self._extras.candidates(usable[0], card, tokens, avoid)
+        warmest, topology = max(usable, key=lambda each: self._cached(routed, each)), self._node.mesh.topology()
+        # An assumed speed is low on purpose, so an unmeasured first instance counts as equal to a measured one.
+        first = usable[0].placement
+        measured = next((each.placement for each, _ in targets if is_measured(topology, each.placement)), first)
+        return [
+            _Option(
+                each,
+                self._forecast(routed, each, measured if each is usable[0] else each.placement, warmest, card),
+                self._cached(routed, each),
+                load_seconds,
+            )
+            for each, load_seconds in targets
+        ]
+
+    def _forecast(
+        self, routed: RoutedRequest, target: Instance | Plan, as_fast_as: Placement, warmest: Instance, card: ModelCard
+    ) -> RequestForecast:
+        """With the prefix that `warmest` has cached either fetched or computed, whichever is faster."""
+        topology, placement, others = self._node.mesh.topology(), target.placement, self._others(routed, target)
+        wanted = _pool_tokens(placement, [routed.work_from(0), *others])
+        grown = self._extras.grown(target, card, wanted) if isinstance(target, Instance) else None
+        priced = replace(
+            as_fast_as, context_tokens=(grown or target).placement.context_tokens, concurrency=placement.concurrency
+        )
+        common = max(self._leaders(routed, placement).values(), default=0)
+
+        def starting_at(position: int) -> RequestForecast:
+            work = replace(routed.work_from(max(position, common)), awaited_tokens=max(0, common - position))
+            return forecast(priced, topology, card, work, self._others(routed, target, position))
+
+        here, most, entry = self._cached(routed, target), self._cached(routed, warmest), placement.node_ids[0]
+        times = starting_at(here)
+        if most > here and routed.request.stores_cache:
+            replica = topology.by_id[entry].replica_of(warmest.placement.placement_id, 0)
+            missing = most - here
+            if replica and len(placement.seats) == len(warmest.placement.seats) == 1:
+                missing = min(missing, max(replica.behind_tokens, most - replica.tokens))
+            fetch_seconds = FETCH_SECONDS + cache_move_seconds(warmest.placement, placement, topology, card, missing)
+            times = min(times, starting_at(most).after(fetch_seconds), key=lambda each: each.end_seconds)
+        if entry == self._node.node_id or (link := link_rates(topology, self._node.node_id, entry)).assumed:
+            return times
+        size_bytes = TOKEN_BYTES * len(routed.request.prompt_ids) + sum(
+            len(each.data) for each in routed.request.image_files
+        )
+        return times.after(hop_seconds(link.speed, size_bytes) + link.speed.latency_seconds)
+
+    def _cached(self, routed: RoutedRequest, target: Instance | Plan) -> int:
+        request = routed.request
+        if isinstance(target, Plan) or not request.shares_caches:
+            return 0
+        return self.warm.cached_tokens(request.model_id, request.prompt_ids, target.instance_id)
+
+    def _leaders(self, routed: RoutedRequest, placement: Placement) -> dict[RoutedRequest, int]:
+        """The older requests at an instance whose blocks this one can read, each with the length of the common prefix."""
+        cards, own = self._node.mesh.topology().by_id, routed.request
+        stores = all(each in cards and cards[each].stores_cache for each in (self._node.node_id, *placement.node_ids))
+        return {
+            each: _common_tokens(each.request.prompt_ids, own.prompt_ids)
+            for each in takewhile(lambda each: each is not routed, self._requests)
+            if (each.request.model_id, each.node_ids) == (own.model_id, placement.node_ids)
+            if stores and own.shares_caches and each.request.shares_caches and each.request.stores_cache
+        }
+
+    def _others(self, routed: RoutedRequest, target: Instance | Plan, cached_tokens: int = 0) -> list[RemainingWork]:
+        """The other requests at an instance. Cards only count those of other nodes, so each is taken as half a typical one."""
+        site, since = (target.placement.model_id, target.placement.node_ids), trio.current_time() - STALE_SECONDS
+        own = [each for each in self._requests if (each.request.model_id, each.node_ids) == site]
+        ended = sum(each[0] > since and each[1:] == site for each in self._ended)
+        foreign = min(target.sessions if isinstance(target, Instance) else 0, 256) - len(own) - ended
+        prompt, output = self._typical(routed.request)
+        cached = routed.request.prompt_ids[: cached_tokens + 1]  # what this request fetches serves the others too
+        works = [
+            each.work_from(max(each.position, each.common_tokens, _common_tokens(each.request.prompt_ids, cached)))
+            for each in own
+            if each is not routed
+        ]
+        return works + [RemainingWork(prompt // 2, output // 2, prompt)] * foreign
+
+    def _typical(self, request: GenerateRequest) -> tuple[int, int]:
+        return typical_sizes(self._node.mesh.topology(), request.model_id)
+
+
+def _best(options: Sequence[_Option], *, with_loads: bool = True) -> _Option:
+    warmest = max(range(len(options)), key=lambda index: options[index].cached_tokens)
+    return options[best_forecast([each.times.after(each.load_seconds * with_loads) for each in options], warmest)]
+
+
+def _is_at(instance: Instance, target: Instance | Plan) -> bool:
+    if isinstance(target, Instance):
+        return instance.instance_id == target.instance_id
+    return instance.placement.seats == target.placement.seats and instance.state != "broken"
+
+
+def _pool_tokens(placement: Placement, works: Sequence[RemainingWork]) -> int:
+    """The pool in which as many of these requests run together as there are slots."""
+    return sum(
+        each.context_tokens + min(each.output_tokens, HEADROOM_TOKENS) for each in works[: placement.concurrency]
+    )
+
+
+def _common_tokens(a: Sequence[int], b: Sequence[int]) -> int:
+    """The common prefix of two prompts in whole blocks, without their last tokens."""
+    ends = range(BLOCK_TOKENS, min(len(a), len(b)), BLOCK_TOKENS)
+    return max(takewhile(lambda end: a[end - BLOCK_TOKENS : end] == b[end - BLOCK_TOKENS : end], ends), default=0)
+
+
+async def _wait(is_over: Callable[[], bool], keep_alive: Callable[[], None]) -> None:
+    while not is_over():
+        keep_alive()
+        with trio.move_on_after(_SIGN_SECONDS):
+            await wait_until(is_over, _POLL_SECONDS)

@@ -102,7 +102,7 @@ class PrefillStages:
         await self._together([(stage, partial(copy, stage)) for stage in range(self._last)], seconds)
 
     async def run(self, flow: PrefillFlow, goes_on: Callable[[], bool], computed: Callable[[int], None]) -> None:
-        """Compute the chunks of `flow` while `goes_on`. `computed` gets the position that all stages have reached."""
+        """Compute the chunks of `flow` while `goes_on`. After each, `computed` gets `flow.position`."""
         for channels in self._channels.values():
             channels.send_chunk(PrefillChunk(self.session_id, flow.position))
         tasks = [(stage, partial(self._listen, stage, flow, computed)) for stage in range(len(self._seats))]
@@ -153,7 +153,7 @@ class PrefillStages:
                 if record.has_sessions:
                     flow.stop()
                 if stage == self._last:
-                    computed(chunk.end)
+                    computed(flow.position)
                 else:
                     self._channels[stage + 1].send_chunk(replace(chunk, activations=record.activations))
             else:

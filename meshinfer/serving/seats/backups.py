@@ -27,7 +27,7 @@ from meshinfer.planning.repair import taken_over, with_warm_seats
 from meshinfer.planning.replicas import backup_node, uses_blocks
 from meshinfer.planning.shared_prefill import HEADROOM
 from meshinfer.planning.stored_layers import has_files
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import Instance, is_copy_of
 from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.seat_effects import SeatEffect
@@ -235,6 +235,7 @@ class Backups:
             and not backup.has_started
             and now >= backup.not_before
             and self._ledger.is_calm
+            and not any(is_copy_of(placement, each.placement) for each in self._this_node.instances())
             and not self._ledger.is_deleted(key.instance_id, backup.epoch, now)
             and has_files(self._this_node.own_card(), placement, seat.start, seat.end, seat.rank, seat.ranks)
         )

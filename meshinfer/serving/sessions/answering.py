@@ -174,28 +174,29 @@ class Answering:
             return instance
         async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
             await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
-        instance = await self._ready_instance(avoid)
+        instance = await self._ready_instance(avoid, grown=instance)
         if instance.placement.pool_tokens < needed:
             raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
         if images and not instance.placement.vision:
             raise PeerLost(f"{model_id} was placed again meanwhile, without its vision encoder")
         return instance
 
-    async def _ready_instance(self, avoid: frozenset[NodeId]) -> Instance:
-        """An instance on which the request can continue, perhaps after its pool has grown."""
+    async def _ready_instance(self, avoid: frozenset[NodeId], grown: Instance | None = None) -> Instance:
+        """An instance on which the request can continue, perhaps after its pool has grown. It prefers one that has `grown`."""
         request, attempts, digest = self.request, self.attempts, self.attempts.log.model_digest
+        begun = Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None
+        if grown and not begun:
+            begun = Begun(grown.placement.model_digest, attempts.least_tokens, grown)
+        warm = self.warm_instances.find(request.model_id, request.prompt_ids)
         instance = await self.planner.ready_instance(
-            request.model_id,
-            request.workload,
-            self._waiting,
-            avoid,
-            attempts.least_tokens,
-            Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None,
-            self.warm_instances.find(request.model_id, request.prompt_ids),
+            request.model_id, request.workload, self._waiting, avoid, attempts.least_tokens, begun, warm
         )
-        if self.routing is None or digest:  # a response that has begun stays with its KV cache
+        if self.routing is None or not request.prompt_ids:
             return instance
-        return await self.routing.route(self._routed, instance, attempts.least_tokens, avoid)
+        if begun is None:
+            return await self.routing.route(self._routed, instance, attempts.least_tokens, avoid, self._waiting)
+        self.routing.assign(self._routed, instance)  # a response that has begun stays with its KV cache
+        return instance
 
     def _waiting(self, sign: Waiting) -> None:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
@@ -208,7 +209,7 @@ class Answering:
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
     async def _run_on(self, instance: Instance) -> bool:
-        """Run the rest of the request on `instance`. Returns False if its pool is full, or if idle nodes can now share its prefill.
+        """Run the rest of the request on `instance`. Returns False if its pool is full or has grown, or if idle nodes can share its prefill.
 
         Raises:
             PeerLost: the instance broke; the tokens that came until then are in the log.
@@ -218,7 +219,11 @@ class Answering:
         token_log, emitted = attempts.log, len(attempts.log.emitted)
         tokens = min(attempts.tokens, instance.placement.pool_tokens)
         token_log.continue_on(instance.placement)
-        self._routed.node_ids = instance.placement.node_ids
+        if self.routing and not emitted:
+            await self.routing.await_common_prefix(self._routed, instance, self._waiting)
+            if self.this_node.instance(instance.instance_id, instance.epoch) is None:  # its pool may have grown
+                token_log.instance = instance
+                return False
         await self._await_blocks(instance)
         if self._prefill and not emitted:
             cached_tokens = self.warm_instances.cached_tokens(request.model_id, request.prompt_ids)
@@ -382,7 +387,7 @@ class Answering:
     async def _pass_on(self, token: Token) -> None:
         instance = self.attempts.log.instance
         cached = self._prefill.own_hit(token.cached_tokens) if self._prefill else token.cached_tokens
-        self._routed.position = len(self.request.prompt_ids) + token.index
+        self._routed.position, self._routed.emitted = len(self.request.prompt_ids) + token.index, token.index + 1
         if instance and token.index == 0:
             self._routed.cached_tokens = cached
             self._remember_prefix(instance)

@@ -1,8 +1,8 @@
-"""Idle laptops share long prompts and take parallel requests. All times are virtual."""
+"""Idle laptops share long prompts. All times are virtual."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,23 +13,14 @@ from meshinfer.serving.seats.backups import BATTERY_SECONDS
 from meshinfer.system.power import Battery
 from meshinfer.testing.cluster import SimNode
 from meshinfer.testing.engine import Step
-from meshinfer.testing.witness import run_repeatably
 from meshinfer_testing.timed_mesh import CABLE, DENSE, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 from scripts.bench import added_nodes
 from tests import slow_except
+from tests.sim.test_parallel_requests import PAIR, burst, play, sites
 
 pytestmark = pytest.mark.ci
 
-PAIR = (SimLaptop(), SimLaptop(0.8))
 MODELS = {"dense": DENSE, "hybrid": HYBRID}
-
-
-def play(mesh: TimedMesh, scenario: Callable[[TimedMesh], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with mesh.serving():
-            await scenario(mesh)
-
-    run_repeatably(main, 1)
 
 
 def witnessed(mesh: TimedMesh) -> list[Step]:
@@ -47,9 +38,6 @@ def once_at(share: float, act: Callable[[], object]) -> Callable[[float], None]:
             pending.pop()()
 
     return on_prefill
-
-
-# --- shared prefill -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -83,11 +71,11 @@ FAULTS: dict[str, Callable[[TimedMesh, SimNode], object]] = {
 @pytest.mark.parametrize("fault", slow_except(list(FAULTS), ["killed", "throttled"]))
 def test_a_lost_helper_costs_only_its_unfinished_work(fault: str, model: str) -> None:
     async def scenario(mesh: TimedMesh) -> None:
-        steps, strike = witnessed(mesh), once_at(0.6, lambda: FAULTS[fault](mesh, mesh.nodes[1]))
+        steps, strike = witnessed(mesh), once_at(0.5, lambda: FAULTS[fault](mesh, mesh.nodes[1]))
 
         await mesh.respond(mesh.text(4000), 3, on_prefill=strike)
 
-        assert (1500 if model == "hybrid" else 2000) < steps[0].start < 3600
+        assert 2000 <= steps[0].start < 3600
 
     play(TimedMesh(PAIR, model=MODELS[model]), scenario)
 
@@ -150,53 +138,14 @@ def test_sharing_pauses_for_the_request_of_another_laptop(model: str) -> None:
     play(TimedMesh(PAIR, model=MODELS[model], instances_per_model=1), scenario)
 
 
-# --- parallel requests ----------------------------------------------------------------------------
-
-
-def test_sub_agents_spread_to_the_standby_and_a_chat_stays_on_the_faster_laptop() -> None:
+def test_an_idle_extra_instance_helps() -> None:
     async def scenario(mesh: TimedMesh) -> None:
-        (first, second), system = mesh.nodes, mesh.text(400)
-        standbys = mesh.fabric.standbys_of(second.node_id)
-        await mesh.respond(system, 1)
-
-        firsts = [
-            each.tokens[0] for each in await mesh.respond_at_once([system + mesh.text(400) for _ in range(4)], 20)
-        ]
-
-        assert sorted(each.node_ids for each in firsts) == sorted([(first.node_id,), (second.node_id,)] * 2)
-        assert min(each.cached_tokens for each in firsts) >= 384
-        assert mesh.fabric.runners_of(second.node_id) == standbys
-        assert (await mesh.respond(system + mesh.text(20), 20)).tokens[0].node_ids == (first.node_id,)
-        assert (await mesh.respond(mesh.text(2000), 1)).tokens[0].helper_ids == (second.node_id,)
-        assert not any(mesh.fabric.standbys_of(node.node_id) for node in mesh.nodes)
-        second.serving.this_node.announce(memory_usable_bytes=GIB)
-        await mesh.until(lambda: [each.placement.node_ids for each in first.instances()] == [(first.node_id,)])
+        await burst(mesh)
+        await trio.sleep(1)
+        assert sites(mesh) == [0, 1]
+        assert (await mesh.respond(mesh.text(2000), 1)).tokens[0].helper_ids == (mesh.nodes[1].node_id,)
 
     play(TimedMesh(PAIR), scenario)
-
-
-@pytest.mark.parametrize("fault", slow_except(["killed", "asleep"], ["asleep"]))
-def test_the_responses_of_a_lost_extra_instance_go_on_at_the_first(fault: str) -> None:
-    async def scenario(mesh: TimedMesh) -> None:
-        async def strike() -> None:
-            await trio.sleep(4.5)
-            FAULTS[fault](mesh, mesh.nodes[1])
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike)
-            _, moved = await mesh.respond_at_once([mesh.text(400), mesh.text(400)], 40)
-
-        assert [moved.tokens[at].node_ids for at in (0, -1)] == [(node.node_id,) for node in reversed(mesh.nodes)]
-
-    play(TimedMesh((SimLaptop(), SimLaptop(0.9))), scenario)
-
-
-def test_a_weak_laptop_gets_no_request() -> None:
-    async def scenario(mesh: TimedMesh) -> None:
-        await mesh.respond_at_once([mesh.text(300) for _ in range(3)], 10)
-        assert len(mesh.nodes[0].instances()) == 1
-
-    play(TimedMesh((SimLaptop(), SimLaptop(0.2))), scenario)
 
 
 @pytest.mark.slow

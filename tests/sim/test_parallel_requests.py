@@ -1,0 +1,173 @@
+"""Parallel requests spread over idle laptops, and an extra instance costs nothing. All times are virtual."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import pytest
+import trio
+
+from meshinfer.base.units import GIB
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.seats.backups import BATTERY_SECONDS
+from meshinfer.system.power import Battery
+from meshinfer.testing.witness import run_repeatably
+from meshinfer.wire.messages import Place
+from meshinfer_testing.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLaptop, TimedMesh, TimedResponse
+from tests import slow_except
+
+pytestmark = pytest.mark.ci
+
+T = TypeVar("T")
+ONE, EQUAL, PAIR = (SimLaptop(),), (SimLaptop(), SimLaptop()), (SimLaptop(), SimLaptop(0.8))
+
+
+def play(mesh: TimedMesh, scenario: Callable[[TimedMesh], Awaitable[T]]) -> T:
+    results: list[T] = []
+
+    async def main() -> None:
+        async with mesh.serving():
+            results.append(await scenario(mesh))
+
+    run_repeatably(main, 1)
+    return results[0]
+
+
+async def burst(mesh: TimedMesh, count: int = 2, tokens: int = 500) -> list[TimedResponse]:
+    return await mesh.respond_at_once([mesh.text(tokens) for _ in range(count)], 20)
+
+
+def sites(mesh: TimedMesh) -> list[int]:
+    """The indices of the nodes that have an instance."""
+    node_ids = [each.node_id for each in mesh.nodes]
+    return sorted(node_ids.index(each.placement.node_ids[0]) for each in mesh.live()[0].instances())
+
+
+async def sub_agent_seconds(mesh: TimedMesh, count: int = 4) -> float:
+    system = mesh.text(1024)
+    await mesh.respond([*system, 1], 1)
+    await trio.sleep(15)  # the main agent writes their tasks
+    return (await mesh.respond_at_once([system + mesh.text(1500) for _ in range(count)], 40))[-1].seconds
+
+
+@pytest.mark.parametrize("model", slow_except(["dense", "hybrid"], ["dense"]))
+def test_the_first_four_sub_agents_gain_from_an_equal_laptop(model: str) -> None:
+    one, two = (
+        play(TimedMesh(each, model=DENSE if model == "dense" else HYBRID), sub_agent_seconds) for each in (ONE, EQUAL)
+    )
+    assert one / two > 1.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 6])
+@pytest.mark.parametrize("mbit", [20, 300])
+def test_no_laptop_slows_sub_agents_down(mbit: int, count: int) -> None:
+    lan, meshes = SLOW_WIFI if mbit == 20 else HOME_WIFI, [(*ONE, SimLaptop(each)) for each in (0.15, 0.4, 0.6)]
+    one, *two = (play(TimedMesh(each, lan), lambda mesh: sub_agent_seconds(mesh, count)) for each in (ONE, *meshes))
+    assert max(two) < 1.05 * one
+
+
+def test_the_standby_takes_sub_agents_and_a_chat_returns_to_the_faster_laptop() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        (first, second), prompts = mesh.nodes, [mesh.text(600), mesh.text(600)]
+        standbys = mesh.fabric.standbys_of(second.node_id)
+        await mesh.respond_at_once(prompts, 10)
+        await trio.sleep(15)
+
+        assert sites(mesh) == [0, 1]
+        assert mesh.fabric.runners_of(second.node_id) == standbys
+        assert not any(mesh.fabric.standbys_of(node.node_id) for node in mesh.nodes)
+        token = (await mesh.respond(prompts[1] + mesh.text(300), 40)).tokens[0]
+        assert token.node_ids == (first.node_id,)
+        assert token.cached_tokens >= 512
+
+    play(TimedMesh(PAIR), scenario)
+
+
+@pytest.mark.slow
+def test_a_system_prompt_that_no_replica_has_yet_is_fetched() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        system = mesh.text(1024)
+        await mesh.respond([*system, 1], 1)
+        responses = await mesh.respond_at_once([system + mesh.text(1500) for _ in range(2)], 2)
+        assert sites(mesh) == [0, 1]
+        assert [each.tokens[0].cached_tokens for each in responses] == [1024, 1024]
+
+    play(TimedMesh(EQUAL), scenario)
+
+
+def test_simultaneous_requests_compute_their_common_prefix_once() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        system = mesh.text(1024)
+        responses = await mesh.respond_at_once([system + mesh.text(600) for _ in range(3)], 5)
+        assert sorted(each.tokens[0].cached_tokens for each in responses) == [0, 1024, 1024]
+
+    play(TimedMesh(ONE), scenario)
+
+
+def test_both_pools_grow_for_long_prompts() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        await burst(mesh)
+        responses = await burst(mesh, 4, 1200)
+        assert [each.tokens[-1].node_ids for each in responses].count((mesh.nodes[1].node_id,)) == 2
+        assert min(each.placement.pool_tokens for each in mesh.nodes[0].instances()) > 2400
+
+    mesh = TimedMesh(EQUAL)
+    mesh.workload = Workload(256, 4)
+    play(mesh, scenario)
+
+
+@pytest.mark.parametrize("fault", slow_except(["killed", "asleep", "memory"], ["asleep", "memory"]))
+def test_the_responses_of_a_lost_extra_instance_go_on_at_the_first(fault: str) -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        first, second = mesh.nodes
+
+        async def strike() -> None:
+            await trio.sleep(7)
+            if fault == "memory":
+                second.serving.this_node.announce(memory_usable_bytes=GIB)
+            else:
+                (mesh.kill if fault == "killed" else mesh.stop)(second)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(strike)
+            _, moved = await mesh.respond_at_once([mesh.text(700), mesh.text(700)], 60)
+
+        assert [moved.tokens[at].node_ids for at in (0, -1)] == [(second.node_id,), (first.node_id,)]
+        assert first.serving.planner.node_waits.absences().interrupted() == []
+
+    play(TimedMesh(PAIR), scenario)
+
+
+@pytest.mark.parametrize("why", slow_except(["weak", "battery", "same machine", "fixed", "setting"], ["weak", "fixed"]))
+def test_a_laptop_is_left_out(why: str) -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        first, second = mesh.nodes
+        if why == "battery":
+            second.serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+            await trio.sleep(BATTERY_SECONDS)
+        elif why == "same machine":
+            second.serving.this_node.announce(addresses=(f"{first.transport.addresses()[0].rpartition(':')[0]}:7001",))
+        elif why == "fixed":
+            await burst(mesh)
+            ask = Place(DENSE.model_id, mesh.workload, Constraints((first.node_id,)), replaces=True, is_fixed=True)
+            await first.serving.planner_client.load(ask)
+        await trio.sleep(2)
+        await burst(mesh, 3)
+        assert sites(mesh) == [0]
+
+    play(
+        TimedMesh((*ONE, SimLaptop(0.2)) if why == "weak" else PAIR, instances_per_model=1 if why == "setting" else 4),
+        scenario,
+    )
+
+
+def test_the_keep_alive_of_a_model_ends_its_extra_instance() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        await burst(mesh)
+        assert sites(mesh) == [0, 1]
+        mesh.nodes[0].serving.this_node.announce(keep_alive_seconds=5.0)
+        await mesh.until(lambda: not sites(mesh))
+
+    play(TimedMesh(PAIR), scenario)
