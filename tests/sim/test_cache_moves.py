@@ -76,7 +76,7 @@ class Mesh:
 @asynccontextmanager
 async def running(count: int, model: ModelCard, *, replicas: bool = False) -> AsyncGenerator[Mesh]:
     """Without `replicas`, only a move can bring blocks to another node."""
-    cluster = Cluster(random.Random(1), model=model, speed=SPEED)
+    cluster = Cluster(random.Random(1), model=model, speed=SPEED, settings={"shared_prefill": replicas})
     with pytest.MonkeyPatch.context() as patch:
         if not replicas:
             patch.setattr("meshinfer.serving.caches.sync.replica_node", lambda *_: None)

@@ -58,7 +58,7 @@ def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun(monkeyp
                 await cluster.ask(origin, cluster.request((99,), tokens=5, workload=one_place))
         assert ended_at > killed_at + 2 * NO_ROOM_SECONDS, "they wait longer than for a mesh without free memory"
 
-    simulate(cluster_of_small_model(), scenario, 3)
+    simulate(cluster_of_small_model(instances_per_model=1), scenario, 3)  # an extra instance would drain the queue
 
 
 def test_queue_prefers_begun_answers_then_reopened_sessions_then_new_ones() -> None:

@@ -421,7 +421,7 @@ def test_impossible_requests_fail_without_leftovers(seed: int) -> None:
             cluster.kill(cluster.nodes[key])
         cluster.kill(cluster.nodes[1])
         await cluster.until(lambda: len(node.mesh.topology().nodes) == 1)
-        await refused(cluster.request((1,), tokens=2), NoRoom, "has been missing")
+        await refused(cluster.request((1,), tokens=2), NoRoom, "(has|have) been missing")
         await cluster.until(lambda: node.serving.this_node.own_card().memory_promised_bytes == 0, timeout_seconds=1.0)
 
     simulate(scenario, seed)

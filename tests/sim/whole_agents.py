@@ -22,8 +22,8 @@ SMALL_MODEL = model_card(layer_bytes=(8 * MIB,) * 4)
 """One node holds it."""
 
 
-def cluster_of_small_model() -> Cluster:
-    return Cluster(random.Random(1), memory_bytes=48 * MIB, model=SMALL_MODEL, speed=SPEED)
+def cluster_of_small_model(**settings: object) -> Cluster:
+    return Cluster(random.Random(1), memory_bytes=48 * MIB, model=SMALL_MODEL, speed=SPEED, settings=settings)
 
 
 async def place(cluster: Cluster, through: SimNode, on: SimNode, workload: Workload) -> InstanceId:
