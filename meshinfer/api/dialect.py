@@ -144,6 +144,8 @@ class Timing:
     """The names of `node_ids`."""
     drafts: DraftCounts | None = None
     """None without speculative decoding."""
+    helper_ids: tuple[NodeId, ...] = ()
+    """The nodes that shared its prefill."""
 
 
 AnswerEnd = FinishReason | Literal["tool_calls", "malformed_call"]

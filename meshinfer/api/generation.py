@@ -343,6 +343,7 @@ class Generation:
         first_token_at: float | None = None
         token_times = list[float]()
         node_ids: tuple[NodeId, ...] = ()
+        helpers: tuple[NodeId, ...] = ()
         drafts: DraftCounts | None = None
         with self._metrics.session() as clock:
             async with self._backend.generate(request) as events:
@@ -350,7 +351,7 @@ class Generation:
                     event = await events.receive()
                     self.progress.note(event)
                     match event:
-                        case Generated(node_ids=node_ids):
+                        case Generated(node_ids=node_ids, helper_ids=helpers):
                             clock.token()
                             first_token_at = first_token_at or trio.current_time()
                             self._completion_tokens += 1
@@ -383,7 +384,7 @@ class Generation:
             # After the session has ended, so that its memory is free before the client sends its next request.
             ended_at = trio.current_time()
             times = loaded_at, first_token_at or ended_at, ended_at
-            timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids), drafts)
+            timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids), drafts, helpers)
             await report.send(Ended(index, reason, answer.stop, timing))
 
     def _names_of(self, node_ids: tuple[NodeId, ...]) -> tuple[str, ...]:

@@ -160,10 +160,11 @@ def plan(
     if as_json:
         print_json(answer)
     else:
+        helpers = shared["helper_ids"] if (shared := answer.get("shared_prefill")) else ()
         shown = previews(
             answer["previews"],
             topology,
-            answer.get("declined", ()),
+            [each for each in answer.get("declined", ()) if each["node_id"] not in helpers],
             running,
             download=answer.get("download"),
             home=home,

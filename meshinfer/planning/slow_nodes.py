@@ -14,6 +14,7 @@ from meshinfer.planning.llama_memory import ARITHMETIC, llama_devices
 from meshinfer.planning.measured import NodeRates, device_rates, has_device_speeds, has_speeds, node_rates
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.placement_check import predict_placement, unable_nodes
+from meshinfer.planning.shared_prefill import possible_helpers
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
@@ -82,6 +83,7 @@ def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name
     if placement.embedder:
         return []
     slow, found = slow_nodes(topology, card, placement), list[NodeRemark]()
+    helpers = {each.node_id for each in possible_helpers(placement, topology)}
     on_mlx = {seat.node_id for seat in placement.seats if placement.engine_of(seat) == DEFAULT_ENGINE}
     for node in topology.nodes:
         remedy = _remedy(node, card, gguf_name)
@@ -90,7 +92,7 @@ def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name
             if remedy and node.node_id in on_mlx:
                 why = f"{node.name} computes its layers slowly.{remedy}"
                 found.append(NodeRemark(node.node_id, True, True, why, needs_llama))
-        elif not node.takes_nothing:
+        elif not (node.takes_nothing or any(each.model_id == card.model_id for each in node.placements)):
             if unable := unable_nodes(topology, card, engines_of(card) or BOTH, [node]):
                 why = f"{node.name} has no layers. {unable[0].explanation}"
             elif factor := slow.get(node.node_id):
@@ -98,6 +100,7 @@ def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name
                 why = f"{node.name} has no layers: it would compute them {pace} slower. {_STILL_USEFUL}{remedy}"
             else:
                 why = f"{node.name} has no layers: the model does not need it. {_STILL_USEFUL}"
+                why += " It may help with long prompts and parallel requests." * (node.node_id in helpers)
             found.append(NodeRemark(node.node_id, False, node.node_id in slow, why, needs_llama))
     return found
 

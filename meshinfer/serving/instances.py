@@ -125,17 +125,17 @@ def is_copy_of(copy: Placement, source: Placement) -> bool:
 def can_stand_in(other: Instance, instance: Instance) -> bool:
     """Whether `other` can take over all work of a copy, or of an instance on a single node. Never if a user chose that node."""
     own, theirs = instance.placement, other.placement
-    if is_copy_of(own, theirs):
-        return other.state == "ready"
     is_same_model = (own.model_id, own.model_digest) == (theirs.model_id, theirs.model_digest)
-    if own.is_fixed or len(own.seats) > 1 or not is_same_model or other.instance_id == instance.instance_id:
+    is_replaceable = is_copy_of(own, theirs) or (len(own.seats) == 1 and not own.is_fixed)
+    if not (is_same_model and is_replaceable) or other.instance_id == instance.instance_id:
         return False
     return other.state == "ready" and (own.embedder or theirs.serves(own.pool_tokens, images=own.vision))
 
 
 def is_extra_among(instance: Instance, others: Iterable[Instance]) -> bool:
-    """Whether the instance only adds speed."""
-    return any(can_stand_in(each, instance) and keeping_order(each) < keeping_order(instance) for each in others)
+    """Whether the instance only adds speed. A copy may have outgrown the others, which then cannot stand in for it."""
+    earlier = (each for each in others if each.state == "ready" and keeping_order(each) < keeping_order(instance))
+    return any(is_copy_of(instance.placement, each.placement) or can_stand_in(each, instance) for each in earlier)
 
 
 def _holds(node_id: NodeId, report: SeatReport, placement: Placement) -> bool:

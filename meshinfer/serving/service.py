@@ -54,7 +54,7 @@ class Serving(NamedTuple):
         client = PlannerClient(this_node, planner)
         seats.on_deletion = client.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
-        calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy)
+        calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy, client.extras.grow)
         sessions = Sessions(this_node, client, channels, waits, calls)
         demand = Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)

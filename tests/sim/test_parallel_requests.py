@@ -171,3 +171,20 @@ def test_the_keep_alive_of_a_model_ends_its_extra_instance() -> None:
         await mesh.until(lambda: not sites(mesh))
 
     play(TimedMesh(PAIR), scenario)
+
+
+def test_a_copy_that_has_outgrown_the_first_instance_finishes_its_response() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        first, second = (each.serving.this_node for each in mesh.nodes)
+        await burst(mesh)
+        first.announce(memory_usable_bytes=first.own_card().memory_promised_bytes)
+
+        response = await mesh.respond(
+            mesh.text(2000), 3, on_prefill=lambda done: done > 0.5 and second.announce(memory_usable_bytes=GIB)
+        )
+
+        assert response.tokens[-1].node_ids == (second.node_id,)
+
+    mesh = TimedMesh(PAIR)
+    mesh.workload = Workload(256, 4)
+    play(mesh, scenario)

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from meshinfer.base.units import GIB
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.backups import BATTERY_SECONDS
 from meshinfer.system.power import Battery
 from meshinfer.testing.cluster import SimNode
@@ -138,14 +139,18 @@ def test_sharing_pauses_for_the_request_of_another_laptop(model: str) -> None:
     play(TimedMesh(PAIR, model=MODELS[model], instances_per_model=1), scenario)
 
 
-def test_an_idle_extra_instance_helps() -> None:
+def test_an_idle_extra_instance_grows_and_helps() -> None:
     async def scenario(mesh: TimedMesh) -> None:
         await burst(mesh)
         await trio.sleep(1)
         assert sites(mesh) == [0, 1]
-        assert (await mesh.respond(mesh.text(2000), 1)).tokens[0].helper_ids == (mesh.nodes[1].node_id,)
+        steps = witnessed(mesh)
+        await mesh.respond(mesh.text(2000), 1)
+        assert steps[0].start == 1999
 
-    play(TimedMesh(PAIR), scenario)
+    mesh = TimedMesh(PAIR)
+    mesh.workload = Workload(256, 4)
+    play(mesh, scenario)
 
 
 @pytest.mark.slow

@@ -139,4 +139,5 @@ def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:
         "started_at_seconds": timing.started_at,
         "token_seconds": [round(at - timing.started_at, 6) for at in timing.token_times],
         "node_ids": list(timing.node_ids),
+        **({"helper_ids": list(timing.helper_ids)} if timing.helper_ids else {}),
     }

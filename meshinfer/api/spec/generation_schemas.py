@@ -110,3 +110,4 @@ class BenchResult(TypedDict):
     started_at_seconds: float
     token_seconds: list[float]
     node_ids: list[str]
+    helper_ids: NotRequired[list[str]]

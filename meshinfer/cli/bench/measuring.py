@@ -24,6 +24,7 @@ from meshinfer.cli.bench.placing import Need, Placement, Workbench
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import FORMAT, Measured, NodeMemory, Report
 from meshinfer.cli.bench.requests import ask_at_once
+from meshinfer.cli.terminal import err, printable
 
 WARM_UP_TOKENS = 8
 """Number of tokens in a warm-up response: enough to compile kernels and to allocate buffers."""
@@ -47,6 +48,8 @@ class _Side:
     )
     memory: tuple[NodeMemory, ...] = ()
     uses_mesh: bool = False
+    node_ids: set[str] = field(default_factory=set[str])
+    """All nodes that have computed for it."""
 
 
 @dataclass
@@ -80,7 +83,15 @@ class Measurement:
                 f"{self.bench.model} is split or was placed by hand, so idle nodes do not help it",
                 do="measure it without --mesh, or unload it first if it fits one node",
             )
-        return self._alternate([_Side("A", placement), _Side("B", placement, uses_mesh=True)])
+        alone, mesh = _Side("A", placement), _Side("B", placement, uses_mesh=True)
+        reports = self._alternate([alone, mesh])
+        nodes = get(self.bench.agent.url, self.bench.agent.api_key, "/topology")["nodes"]
+        names = ", ".join(
+            sorted(nodes[each]["name"] if each in nodes else each for each in mesh.node_ids - alone.node_ids)
+        )
+        nobody = "No other node helped. They would gain too little, are busy or on battery, or still fetch the model."
+        err.print(printable(f"Helped in B: {names}") if names else nobody, markup=False, soft_wrap=True)
+        return reports
 
     def _alternate(self, sides: Sequence[_Side]) -> list[Report]:
         for turn in range(self.repeats):
@@ -119,6 +130,7 @@ class Measurement:
         seed = secrets.randbits(32) if side.uses_mesh else self.seed  # a repeated prompt would hit the prefix cache
         seeds = [seed_of(seed, point.label, side.name, *names, request) for request in range(point.concurrency)]
         answers = ask_at_once(agent.url, agent.api_key, self.bench.model, point, seeds, mesh=side.uses_mesh)
+        side.node_ids.update(node_id for answer in answers for node_id in answer.node_ids)
         now = get(agent.url, agent.api_key, f"/instance/{instance['instance_id']}")
         if _identity(now) != _identity(instance):
             raise PeerLost(

@@ -106,5 +106,8 @@ def _answer(event: dict[str, Any], point: Point) -> MeasuredAnswer:
     if lengths != (point.prompt_tokens, point.output_tokens):
         raise ProtocolError(f"the response has {lengths[0]} + {lengths[1]} tokens", expected=point.label)
     return MeasuredAnswer(
-        event["prompt_tokens"], event["started_at_seconds"], tuple(event["token_seconds"]), tuple(event["node_ids"])
+        event["prompt_tokens"],
+        event["started_at_seconds"],
+        tuple(event["token_seconds"]),
+        (*event.get("helper_ids", ()), *event["node_ids"]),
     )

@@ -142,7 +142,8 @@ class Demand:
             return idle_seconds >= SPARE_SECONDS
         nodes = [self._this_node.mesh.topology().by_id[each] for each in instance.placement.node_ids]
         spare_seconds = 0.0 if any(each.on_battery for each in nodes) else EXTRA_SECONDS
-        return idle_seconds >= spare_seconds or any(map(is_overcommitted, nodes))
+        may_end = idle_seconds >= 0 or bool(self._planner.stand_ins(instance))
+        return idle_seconds >= spare_seconds or (may_end and any(map(is_overcommitted, nodes)))
 
     def _keep_alive_seconds(self, instance: Instance, now: float) -> float:
         cards = self._this_node.mesh.topology().by_id
@@ -197,8 +198,9 @@ class Demand:
     async def _free_when_spare(self, instance_id: InstanceId) -> None:
         node = self._this_node
         while instance := node.instance(instance_id):
-            if len(instance.placement.seats) == 1 and self._planner.is_extra(instance):  # its own node frees it
-                return
+            card = node.mesh.topology().by_id.get(instance.placement.seats[0].node_id)
+            if card and card.takes_copies and len(instance.placement.seats) == 1 and self._planner.is_extra(instance):
+                return  # its own node frees it
             idle_seconds = await self._planner.eviction.idle_seconds(instance)
             ready = (each for each in node.instances() if each.state == "ready" and each.instance_id != instance_id)
             has_other = any(each.placement.model_id == instance.placement.model_id for each in ready)

@@ -218,9 +218,11 @@ class PlannerService:
 
     def stand_ins(self, instance: Instance) -> list[Instance]:
         """The usable instances that `can_stand_in` for it."""
-        node = self._this_node
-        able = (each for each in self._not_deleted(instance.placement.model_id) if can_stand_in(each, instance))
-        return [each for each in able if node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)]
+        return [each for each in self._staying(instance.placement.model_id) if can_stand_in(each, instance)]
+
+    def _staying(self, model_id: ModelId) -> list[Instance]:
+        node, known = self._this_node, self._not_deleted(model_id)
+        return [each for each in known if node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)]
 
     def copies_of(self, instance: Instance) -> list[Instance]:
         """The instances that were added beside this one for speed."""
@@ -229,7 +231,7 @@ class PlannerService:
 
     def is_extra(self, instance: Instance) -> bool:
         """Whether the instance only adds speed."""
-        return is_extra_among(instance, self.stand_ins(instance))
+        return is_extra_among(instance, self._staying(instance.placement.model_id))
 
     def is_unloaded(self, instance: Instance | Placed) -> bool:
         """Whether a user has deleted `instance`."""
@@ -260,13 +262,12 @@ class PlannerService:
         await self._await_link_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
             old = self._this_node.instance(instance.instance_id, instance.epoch)
-            if old and old.state == "broken" and len(old.placement.seats) > 1 and self.is_extra(old):
+            if old is None or old.state != "broken":
+                return
+            is_needless = self.stand_ins(old) and (old.placement.embedder or self.is_extra(old))
+            if is_needless and len(old.placement.seats) > 1:
                 await self.delete(old, is_automatic=True)  # its other seats would wait for a repair
-            elif (
-                old
-                and old.state == "broken"
-                and not (self.stand_ins(old) if old.placement.embedder else self.is_extra(old))
-            ):
+            elif not is_needless:
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
                 ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
                 await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)

@@ -142,7 +142,9 @@ class RequestRouting:
         """The instance for a request that needs a pool of `tokens`. `usual` is a ready one, whose pool may have to grow."""
         model_id = usual.placement.model_id
         if not routed.request.shares_caches and self._planner.is_extra(usual):  # a measurement of the first instance
-            usual = min(self._planner.stand_ins(usual), key=keeping_order)
+            usual = min(
+                (each for each in self._node.instances_of(model_id) if each.state == "ready"), key=keeping_order
+            )
         has_choice = len(self._node.instances_of(model_id)) > 1 or self._wants_copy(routed, usual)
         card = await self._card(usual.placement) if has_choice and routed.request.shares_caches else None
         # No checkpoint until `assign`: the next request of a burst must see this one's choice.

@@ -12,7 +12,7 @@ response: the session computes whatever is missing.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -91,6 +91,14 @@ class PrefillSharing:
             self._nursery.start_soon(self._load_better, instance, query, plan)
         return plan and (query, plan)
 
+    async def grow_helpers(self, query: PrefillQuery, plan: PrefillPlan) -> None:
+        """Let extra instances that help make room for the prompt. The nodes of standbys do that themselves."""
+        helpers = {(seat.node_id,) for seat in plan.helpers}
+        with trio.move_on_after(plan.gain_seconds / 4):
+            for each in self._node.instances_of(query.card.model_id):
+                if each.placement.copy_depth and each.placement.node_ids in helpers and each.state == "ready":
+                    await self.calls.grow_extra(each.instance_id, query.card, query.positions.stop)
+
     async def _load_better(self, instance: Instance, query: PrefillQuery, present: PrefillPlan | None) -> None:
         book = self.book_of(instance)
         query = replace(query, left_out={*query.left_out, *book.not_loading(trio.current_time())})
@@ -160,17 +168,18 @@ class SharedPrefill:
         if trio.current_time() < self._poll_at:
             return False
         self._poll_at = trio.current_time() + POLL_SECONDS
-        current = self._sharing.calls.this_node.instance(instance.instance_id, instance.epoch)
+        cards, decoder = self._sharing.calls.this_node.mesh.topology().nodes, instance.placement.seats[0].node_id
+        busy = [each.node_id for each in cards if sum(seat.sessions for seat in each.seats) > (each.node_id == decoder)]
         self._position = max(self._position, position)
-        self._is_due = current is not None and current.sessions <= 1 and await self._plan(instance) is not None
+        self._is_due = await self._plan(instance, busy) is not None
         if self._is_due and self._cached_tokens is None:
             self._cached_tokens = self._expected_tokens  # a lookup would include what the session has computed
         return self._is_due
 
-    async def _plan(self, instance: Instance) -> tuple[PrefillQuery, PrefillPlan] | None:
+    async def _plan(self, instance: Instance, busy: Iterable[NodeId] = ()) -> tuple[PrefillQuery, PrefillPlan] | None:
         if self._runs >= MOST_RUNS or not self._may_store():
             return None
-        left_out = self._failed | self._sharing.busy_nodes(self._request)
+        left_out = self._failed.union(busy, self._sharing.busy_nodes(self._request))
         return await self._sharing.plan(instance, range(self._position, self._end), left_out)
 
     async def _run_plan(
@@ -181,6 +190,7 @@ class SharedPrefill:
         plan: PrefillPlan,
         progress: Callable[[int], None],
     ) -> None:
+        await self._sharing.grow_helpers(query, plan)
         decoder = await stages.open(self._request.outline)
         if self._cached_tokens is None:
             self._cached_tokens = decoder.cached_tokens

@@ -19,8 +19,9 @@ from functools import partial
 import trio
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, ProtocolError, Refused
-from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.caches.blocks import BlockName, BlockNames
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.shared_prefill import PrefillPlan
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.prefill.flow import PrefillFlow
@@ -62,6 +63,7 @@ class PrefillCalls:
     channels: RunnerChannels
     ask_help: Callable[[AskHelp], Awaitable[HelpReply]]
     copy_blocks: Callable[[NodeId, CopyBlocks], Awaitable[None]]
+    grow_extra: Callable[[InstanceId, ModelCard, int], Awaitable[None]]
 
 
 class PrefillStages:

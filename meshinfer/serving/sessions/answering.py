@@ -116,6 +116,7 @@ class Answering:
                         return
                 continue
             except MeshinferError as error:
+                self._routed.node_ids = ()  # no request may wait for this one's prefix now
                 if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
                     wait_for(error.models if isinstance(error, MemoryInUse) else ())
                     self.progressed()
