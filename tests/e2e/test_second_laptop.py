@@ -99,11 +99,11 @@ def test_both_laptops_work_and_the_text_is_that_of_one(room: Room) -> None:
     )
 
     def kill_in_mid_prompt(sign: str) -> None:
-        if sign.startswith("prefill") and int(sign.split()[1].rstrip("%")) > 40 and not room.killed:
+        if sign.startswith("prefill") and int(sign.split()[1].rstrip("%")) > 5 and not room.killed:
             room.kill("n1")
 
     shared.append(_text(room, documents[1], on_sign=kill_in_mid_prompt))
-    assert "its shared prefill goes on without n1" in first.log()
+    assert "its shared prefill goes on without n1" in first.log(), (room.killed, _latest(room))
 
     HTTP.delete(f"{first.url}/cache").raise_for_status()
     assert [_text(room, each) for each in documents] == shared
