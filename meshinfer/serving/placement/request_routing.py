@@ -322,7 +322,7 @@ class RequestRouting:
         }
 
     def _others(self, routed: RoutedRequest, target: Instance | Plan, cached_tokens: int = 0) -> list[RemainingWork]:
-        """The other requests at an instance. Cards only count those of other nodes, so each is taken as half a typical one."""
+        """The other requests at an instance. A card gives no sizes, so a remote request counts as half a typical one."""
         site, since = (target.placement.model_id, target.placement.node_ids), trio.current_time() - STALE_SECONDS
         own = [each for each in self._requests if (each.request.model_id, each.node_ids) == site]
         ended = sum(each[0] > since and each[1:] == site for each in self._ended)

@@ -84,7 +84,7 @@ def _is_measured_pipeline(prediction: Prediction) -> bool:
 def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
     """How many times as fast `other` is. Assumed speeds are slow on purpose, so the measured steps must confirm it."""
     if _is_measured_pipeline(running) and 2 * running.ttft_seconds > running.request_seconds:
-        return running.objective_seconds / other.objective_seconds  # the reported steps are those of decode
+        return running.objective_seconds / other.objective_seconds  # seats report only decode steps
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
     stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
     all_reduces = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
