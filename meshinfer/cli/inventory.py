@@ -58,7 +58,7 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
         return {"id": model, "name": model, "digest": digest, "size_bytes": size_bytes, "where": where}
 
     rows: dict[str, dict[str, Any]] = {}
-    if found := _instances(api, home, api_key):
+    if found := _loaded(api, home, api_key):
         nodes = get(found[0], api_key, "/topology")["nodes"]
         for each in get(found[0], api_key, "/models")["models"]:
             where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
@@ -92,8 +92,10 @@ def ps(
     """List the loaded models, with their memory and the layers on each node.
 
     SIZE is the reserved memory, which `meshinfer stop` frees: weights, the whole KV cache, and the runners.
+    An extra instance takes parallel requests, and gives its memory to any model that needs it.
     """
-    url, instances = _instances(api, home, api_key) or ("", [])
+    url, loaded = _loaded(api, home, api_key) or ("", {"instances": []})
+    instances = loaded["instances"]
     if as_json:
         print_json(instances)
         return
@@ -110,8 +112,7 @@ def ps(
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
     nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
-    is_broken = any(each["state"] == "broken" for each in instances)
-    awaited = get(url, api_key, "/instance").get("waiting_for", []) if is_broken else []
+    awaited, extras = loaded.get("waiting_for", []), loaded.get("extra_ids", ())
     named = {each["node_id"]: each for each in awaited} | nodes
     for each in instances:
         state = waiting_text(each["model_id"], awaited) or _state(each)
@@ -123,7 +124,7 @@ def ps(
             printable("; ".join(dict.fromkeys(processors))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
             "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
-            state + (", pinned" if each["model_id"] in pinned else ""),
+            state + (", extra" if each["instance_id"] in extras else ", pinned" if each["model_id"] in pinned else ""),
             route(each, named),
             *([each["instance_id"]] if verbose else []),
         )
@@ -138,11 +139,11 @@ def _state(instance: Any) -> str:
     return "broken" if instance["state"] == "broken" else f"{instance['state']} {instance['progress']:.0%}"
 
 
-def _instances(api: str | None, home: Path | None, api_key: str) -> tuple[str, list[Any]] | None:
-    """The agent's URL and the mesh's instances. None if no agent runs, unless `--api` names one."""
+def _loaded(api: str | None, home: Path | None, api_key: str) -> tuple[str, dict[str, Any]] | None:
+    """The agent's URL and its list of instances. None if no agent runs, unless `--api` names one."""
     try:
         url = agent_url(api, home)
-        return url, get(url, api_key, "/instance")["instances"]
+        return url, get(url, api_key, "/instance")
     except NoAgent:
         if api:
             raise

@@ -26,6 +26,7 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 # Width of the bars. One cell per layer for models of up to 40 layers, and the row still fits into 80 columns.
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
+_EXTRA = "This is an extra instance for parallel requests. It is freed when it is idle, or when its memory is needed."
 _MANY_LINKS = 8
 """With more nodes than this, a table of all pairs does not fit a terminal."""
 
@@ -50,7 +51,9 @@ def status(
     if as_json:
         print_json({"node_id": here, "topology": topology, **loaded, **at_risk, "remarks": remarks})
         return
-    out.print(mesh(topology, instances, here, home, verbose=verbose, remarks=remarks, awaited=awaited), crop=False)
+    extras = loaded.get("extra_ids", ())
+    shown = mesh(topology, instances, here, home, verbose=verbose, remarks=remarks, awaited=awaited, extra_ids=extras)
+    out.print(shown, crop=False)
     lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
     for line in lost_already(lost):
         out.print("", Text(with_home(line, home), style="red"), sep="\n")
@@ -71,6 +74,7 @@ def mesh(
     verbose: bool = False,
     remarks: dict[str, list[Any]] | None = None,
     awaited: Sequence[Any] = (),
+    extra_ids: Sequence[str] = (),
 ) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
     nodes: dict[str, Any] = topology["nodes"]
@@ -91,6 +95,7 @@ def mesh(
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
+        lines = [_EXTRA] if instance["instance_id"] in extra_ids else lines
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
     for each in awaited:
         missing = f"{each['name']}, missing for {format_wait(each['missing_seconds'])}"

@@ -73,15 +73,14 @@ def unload(
     if as_json:
         print_json(deleted)
         return
-    for each in deleted:
-        freed = format_bytes(sum(each["freed_bytes"].values()))
-        named = f"{model} (instance {each['instance_id']})" if verbose else model
-        err.print(f"Unloaded {named} and freed {freed}.")
-        if each["unconfirmed"]:
-            err.print(
-                "Some of its nodes did not confirm this. They free their memory as soon as they learn of it.",
-                style="yellow",
-            )
+    freed = format_bytes(sum(size for each in deleted for size in each["freed_bytes"].values()))
+    named = f"{model} (instance{'s' * (len(found) > 1)} {', '.join(found)})" if verbose else model
+    err.print(f"Unloaded {named} and freed {freed}.")
+    if any(each["unconfirmed"] for each in deleted):
+        err.print(
+            "Some of its nodes did not confirm this. They free their memory as soon as they learn of it.",
+            style="yellow",
+        )
 
 
 def _forget_load(url: str, api_key: str, model: str) -> bool:

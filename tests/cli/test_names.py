@@ -82,6 +82,15 @@ def test_ps_shows_loaded_models_with_their_layers(mesh: ScriptedAgent):
     assert row == "tiny-2 1.0 MiB CPU 8192 1024 ready ada 0–3 → bob 4–5"
 
 
+def test_an_extra_instance_is_marked_and_unloaded_with_its_model(mesh: ScriptedAgent):
+    (loaded,) = json.loads(command(mesh, "ps", "--json").stdout)
+    mesh.says("/instance", {"instances": [loaded, {**loaded, "instance_id": "8e8e"}], "extra_ids": ["8e8e"]})
+    mesh.says("/instance/8e8e", {"instance_id": "8e8e", "freed_bytes": {"a": 2**20}, "unconfirmed": []})
+
+    assert ["ready, extra" in line for line in command(mesh, "ps").stdout.splitlines()[1:]] == [False, True]
+    assert command(mesh, "stop", "tiny-2").stderr == "Unloaded tiny-2 and freed 2.0 MiB.\n"
+
+
 def test_list_shows_only_models_at_hand(mesh: ScriptedAgent):
     assert [line.split()[0] for line in command(mesh, "list").stdout.splitlines()] == ["NAME", "tiny", "tiny-2"]
     assert [row["where"] for row in json.loads(command(mesh, "ls", "Y-2", "--json").stdout)] == [["ada"]]

@@ -70,6 +70,12 @@ def test_files_on_their_way_have_bytes_and_minutes():
     assert "ben gets a/b: 0% of 1.00 GiB, 1.0 MiB/s, 17 min left" in shown(mesh({"nodes": nodes}, []))
 
 
+def test_an_extra_instance_is_explained():
+    loaded = [instance("ready", seat("idA", 0, 6))]
+
+    assert ["extra instance" in shown(mesh(MESH, loaded, extra_ids=ids)) for ids in ((), ["7f"])] == [False, True]
+
+
 def test_leaving_node_is_marked():
     nodes = {"idA": node("anna"), "idB": {**node("ben"), "leaving": True}}
 
