@@ -163,7 +163,8 @@ class Backups:
             backup = self._backups.get(key)
             if backup is None or backup.has_started or backup.back_offs or self._has_whole(backup.placement):
                 return False
-            await self._start(key, backup)
+            if self._has_files(backup):  # otherwise a helping runner is ready sooner, because it fetches fewer layers
+                await self._start(key, backup)
             return backup.has_started
 
     async def _give_way(self) -> None:
@@ -229,16 +230,19 @@ class Backups:
         )
 
     def _may_start(self, key: SeatKey, backup: Backup, now: float) -> bool:
-        placement, seat = backup.placement, backup.seat
         return (
             backup.is_serving
             and not backup.has_started
             and now >= backup.not_before
             and self._ledger.is_calm
-            and not any(is_copy_of(placement, each.placement) for each in self._this_node.instances())
+            and not any(is_copy_of(backup.placement, each.placement) for each in self._this_node.instances())
             and not self._ledger.is_deleted(key.instance_id, backup.epoch, now)
-            and has_files(self._this_node.own_card(), placement, seat.start, seat.end, seat.rank, seat.ranks)
+            and self._has_files(backup)
         )
+
+    def _has_files(self, backup: Backup) -> bool:
+        seat = backup.seat
+        return has_files(self._this_node.own_card(), backup.placement, seat.start, seat.end, seat.rank, seat.ranks)
 
     async def _start(self, key: SeatKey, backup: Backup) -> None:
         """Load the seat that a repair would give this node, if it fits beside all that is held here."""
