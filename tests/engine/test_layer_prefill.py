@@ -126,6 +126,16 @@ def test_a_slice_prefills_on_its_first_layers_and_on_its_last(recipe: str, tmp_p
     np.testing.assert_allclose(model.logits(2, [5, 6]), model.logits(1, [5, 6]), atol=2e-3)
 
 
+def test_a_step_does_not_reuse_the_graph_of_some_layers(tmp_path: Path) -> None:
+    write_gguf_model("llama", tmp_path)
+    model, plain = (Stages(tmp_path, kv_format="f32") for _ in range(2))
+    with closing(model.stages[0].prefill_layers(range(2), 8)) as sequence:
+        sequence.prefill(TEXT[:8], ())
+    for each in (model, plain):
+        each.run(1, TEXT[:8])
+    np.testing.assert_allclose(model.logits(1, [5]), plain.logits(1, [5]), atol=1e-4)
+
+
 def test_missing_activations_are_refused(tmp_path: Path) -> None:
     write_gguf_model("llama", tmp_path)
     for stage in (whole("llama"), *Stages(tmp_path).stages):

@@ -274,6 +274,7 @@ class RangeContext:
     def __init__(self, layers: LayerRange, parameters: Any, *, takes_images: bool = False) -> None:
         self._layers, self._cut, self._rope = layers, None, None
         self._window: GraphWindow | None = None
+        self._window_changes = 0
         self._takes_images = takes_images
         # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
         # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
@@ -319,8 +320,9 @@ class RangeContext:
         """Let the next graphs compute only these layers, or all again."""
         if window is not self._window:
             self._window = window
-            for is_causal in (False, True):  # a change of this discards the graph that llama.cpp would reuse
-                lc.llama_set_causal_attn(self.context, is_causal)
+            # llama.cpp reuses a graph only if it was built with the same offset, which only an MTP context reads.
+            self._window_changes += 1
+            lc.llama_set_nextn_layer_offset(self.context, self._window_changes)
 
     def run_window(
         self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: NDArray[np.float32] | None
