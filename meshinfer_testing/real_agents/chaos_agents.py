@@ -19,7 +19,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 import httpx
@@ -155,7 +155,10 @@ class _Run:
         group.wait_settled()
         group.wait_for_spares()
         self._learn_what_to_expect()
-        if self.scenario.fresh:
+        warm_files: tuple[int, ...] = ()
+        if self.scenario.fresh:  # its runners open the prefix cache and the origins' channels only during the run
+            self._warm_up([*group.live()][:2])
+            warm_files = tuple(files for one in group.live().values() for files in read_agent(one).runner_files)
             group.place(self.seats)
             group.wait_settled()
             group.wait_for_spares()
@@ -171,11 +174,9 @@ class _Run:
         self.k = self.rng.randrange(2, TOKENS // 2)  # the rest of the answer must take longer than making the fault
         self._choose_origins()
         self._set_clocks()
-        for name in (
-            set[str]() if self.scenario.fresh else {self.origin, self.other}
-        ):  # because the links and caches that a request leaves are part of the normal state
-            ask(group.agents[name].url, WARM_UP.body(MODEL), ObservedAnswer("warm-up", "", DEADLINE_SECONDS, 0.0))
-        before = [self._before(one) for one in group.live().values()]
+        if not self.scenario.fresh:
+            self._warm_up({self.origin, self.other})
+        before = [self._before(one, warm_files) for one in group.live().values()]
         answers = [ObservedAnswer(client, self.expected[client], DEADLINE_SECONDS, 0.0) for client in QUESTIONS]
         with AgentWitness(group) as witness:
             clients = [threading.Thread(target=self._client, args=(answer,), daemon=True) for answer in answers]
@@ -231,11 +232,16 @@ class _Run:
                     raise AgentGroupError(f"without any fault: {answer.error}: {answer.said}")
                 self.expected[client] = "".join(str(piece) for piece in answer.got)
 
-    def _before(self, agent: RunningAgent) -> Reading:
+    def _warm_up(self, origins: Iterable[str]) -> None:
+        """The links and caches that a request leaves are part of the normal state."""
+        for name in origins:
+            ask(self.group.agents[name].url, WARM_UP.body(MODEL), ObservedAnswer("warm-up", "", DEADLINE_SECONDS, 0.0))
+
+    def _before(self, agent: RunningAgent, runner_files: tuple[int, ...]) -> Reading:
         """The agent's current state, but with the open files of its first run. Runners are new in each run."""
         now = read_agent(agent)
         first = self.first.setdefault(agent.process.pid, now)
-        return replace(now, files=first.files, children=first.children)
+        return replace(now, files=first.files, children=first.children, runner_files=runner_files or now.runner_files)
 
     # --- roles ----------------------------------------------------------------------------------
 
