@@ -37,8 +37,8 @@ CONTEXT_TOKENS = 512
 CONCURRENCY = 3
 MEMORY_BYTES = 640 * 1024**2
 """Enough for a third of the model (about 200 MiB, 85 of them for the runner itself) and a spare runner."""
-LITTLE_MEMORY_BYTES = 320 * 1024**2
-"""Memory with which two agents can hold the model and one cannot: half of it needs 279 MiB, all of it 367."""
+LITTLE_MEMORY_BYTES = 176 * 1024**2
+"""Memory with which three agents can hold the model and one cannot: a third needs 155 MiB, all of it at least 181."""
 MOST_AGENTS = 16
 """Each agent needs 0.4 GB and, at its start, 4 s of CPU time."""
 SETTLE_SECONDS = 60.0

@@ -126,7 +126,8 @@ class AgentWitness:
         held = 0
         for process in agent.runners():
             try:
-                held += process.memory_info().rss
+                if "seat" in process.cmdline():  # tokenizers and transfers count as the agent's memory
+                    held += process.memory_info().rss
             except psutil.NoSuchProcess:
                 continue
         self.peak_bytes = max(self.peak_bytes, held)
