@@ -14,7 +14,7 @@ from meshinfer.base.ids import InstanceId
 from meshinfer.mesh.addresses import worth_dialling
 from meshinfer.planning.plan_texts import reasons as reasons_for
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.machine.speed_probe import node_probe as probe_of
+from meshinfer.serving.machine.node_probes import node_probe as probe_of
 from meshinfer.wire.steps import CacheOperation
 
 # --- api ----------------------------------------------------------------------------------------

@@ -133,7 +133,7 @@ def test_ports_are_made_of_functions(tmp_path: Path) -> None:
 
 def test_a_probe_publishes_through_the_given_function(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     probe = Mock()
-    monkeypatch.setattr("meshinfer.serving.speed_probe.SpeedProbe", probe)
+    monkeypatch.setattr("meshinfer.serving.machine.node_probes.SpeedProbe", probe)
     card, update_card = Mock(), Mock()
     node = ports(tmp_path, transport=Mock(node_id="ada"), topology=lambda: Mock(by_id={"ada": card}))
 

@@ -14,7 +14,7 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.machine import speed_probe, usable_memory
+from meshinfer.serving.machine import node_probes, usable_memory
 from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.testing.cards import model_card
@@ -120,9 +120,9 @@ def test_a_memory_trial_sets_no_lasting_limit_on_a_gpu(
         await cluster.until(lambda: serving.this_node.own_card().computes_float32 != is_gpu)
         with trio.move_on_after(1):
             store = ModelStore(tmp_path)
-            await speed_probe.node_probe(serving.this_node, serving.seats, store, limit_memory=limits.append).run()
+            await node_probes.node_probe(serving.this_node, serving.seats, store, limit_memory=limits.append).run()
 
-    monkeypatch.setattr(speed_probe, "ask_process", ask)
-    monkeypatch.setattr(speed_probe, "ProbePorts", partial(speed_probe.ProbePorts, in_thread=at_once))
+    monkeypatch.setattr(node_probes, "ask_process", ask)
+    monkeypatch.setattr(node_probes, "ProbePorts", partial(node_probes.ProbePorts, in_thread=at_once))
     simulate(Cluster(random.Random(1), memory_bytes=OFFERED_BYTES), scenario, 1)
     assert (tried, limits) == (([0], []) if is_gpu else ([OFFERED_BYTES], [MIB]))

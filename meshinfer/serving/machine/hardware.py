@@ -27,7 +27,7 @@ from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.serving.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.serving.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, mlx_device
-from meshinfer.serving.machine.speed_probe import device_probe, node_probe
+from meshinfer.serving.machine.node_probes import device_probe, node_probe
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode

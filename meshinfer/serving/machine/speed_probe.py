@@ -18,39 +18,29 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import trio
 
-from meshinfer.base.errors import EngineFault, MeshinferError
-from meshinfer.base.ids import ModelId, PlacementId, digest_hex
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.base.units import MIB
-from meshinfer.models.parts import PartStore
-from meshinfer.models.store import ModelStore
 from meshinfer.planning.cost import LayerWork, StageSpeed, decode_time
 from meshinfer.planning.measured import assumed_speed, node_rates, with_recurrences
-from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
-from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, wanted_kinds
-from meshinfer.serving.machine.speed_process import MEASURING_SECONDS, ProbeQuestion, ask_process, machine_fingerprint
+from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook
+from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.machine.throttling import Throttling
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
-from meshinfer.serving.seats.service import SeatService
-from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
-from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, Placement
+from meshinfer.topology.placement import Placement
 from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -61,14 +51,10 @@ LOOK_SECONDS = 2.0
 FINGERPRINT_SECONDS = 60.0
 NEWS_SHARE = 0.05
 """Smallest change of a speed that is published; two runs differ by as much."""
-PROBE_BYTES = 300 * MIB
-"""A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
 SESSION_LOOK_SECONDS = 0.25
 """How soon a probe next to idle runners notices a session."""
 GAVE_WAY_SECONDS = 60.0
 """It then waits this long, so that it does not start between any two turns of a conversation."""
-SHARING_DEVICES = 2
-"""So many devices of llama.cpp share the time of one probe. Further ones take as long as each of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,189 +330,3 @@ def context_held(layers: Sequence[LayerWork], cache_bytes: int) -> float:
 
 def _differ(before: float, now: float) -> bool:
     return abs(math.log(now / before)) > NEWS_SHARE
-
-
-# --- the probe of a node --------------------------------------------------------------------------
-
-
-def node_probe(
-    this_node: ThisNode,
-    seats: SeatService,
-    store: ModelStore,
-    parts: PartStore | None = None,
-    *,
-    kernels: str = "",
-    limit_memory: Callable[[int], None] | None = None,
-) -> SpeedProbe:
-    """The probe of this node, for the kinds of weights of the models in `store` and `parts`.
-
-    `kernels` is the file of the CPU kernels. `limit_memory` is called if the engine is refused memory, with what it got; by
-    default that lowers the card's usable memory once.
-    """
-    settings, card, update_card = this_node.settings, this_node.own_card, this_node.update_card
-    arithmetic = card().arithmetic
-
-    # A GPU reports its limit, which changes: with other programs on CUDA, with iogpu.wired_limit_mb on a Mac.
-    is_gpu = arithmetic is Arithmetic.AS_STORED
-
-    def memory_to_try() -> int:
-        if is_gpu or (settings.memory_limit_bytes and not settings.memory_limit_follows):
-            return 0
-        return min(card().memory_usable_bytes, int(available_bytes() * (1 - settings.memory_reserve)))
-
-    def publish_memory(usable_bytes: int) -> None:
-        if not settings.memory_limit_bytes:
-            update_card(memory_usable_bytes=min(usable_bytes, card().memory_usable_bytes))
-
-    return SpeedProbe(
-        ProbePorts(
-            home=settings.home,
-            wanted=partial(_wanted, this_node, store, parts, DEFAULT_ENGINE),
-            at_work=partial(_is_at_work, this_node, seats),
-            memory_to_try=memory_to_try,
-            publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
-            publish_memory=(lambda _: None) if is_gpu else limit_memory or publish_memory,
-            running=partial(_running, this_node, seats, store, parts, ""),
-            fingerprint=partial(machine_fingerprint, card().accelerator, kernels),
-            ask=ask_process,
-            arithmetic=arithmetic,
-            is_slowed=lambda: card().slowdown > 1,
-            own_card=card,
-        ),
-        seats.runners.probe_gate,
-    )
-
-
-def device_probe(
-    this_node: ThisNode,
-    seats: SeatService,
-    store: ModelStore,
-    parts: PartStore | None,
-    device: Device,
-    build: str,
-    on_crash: Callable[[str], None] = lambda _why: None,
-) -> SpeedProbe:
-    """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
-    card = this_node.own_card
-    has_own_memory = not device.shares_ram and device.pool != MAIN_POOL
-    is_needed = partial(_is_gpu_needed, this_node, seats, device)
-
-    def at_work() -> bool:
-        return (is_needed() or available_bytes() < PROBE_BYTES) if has_own_memory else _is_at_work(this_node, seats)
-
-    def publish(speeds: tuple[KindSpeed, ...]) -> None:
-        listed = card().devices
-        devices = tuple(replace(each, speeds=speeds) if each.device_id == device.device_id else each for each in listed)
-        if devices != listed:
-            this_node.announce(devices=devices)
-
-    def publish_disk(bytes_per_second: float) -> None:
-        if device.is_cpu and bytes_per_second != card().disk_bytes_per_second:
-            this_node.announce(disk_bytes_per_second=bytes_per_second)
-
-    async def ask(question: ProbeQuestion) -> SpeedReport:
-        seconds = MEASURING_SECONDS / min(max(1, len(card().devices)), SHARING_DEVICES)
-        disk = None
-        if device.is_cpu and not card().disk_bytes_per_second:
-            disk = store.root if await trio.Path(store.root).is_dir() else this_node.settings.home
-        question = replace(question, device_id=device.device_id, seconds=seconds, disk=disk)
-        with suppress(EngineFault):  # a suspend can cause one
-            return await ask_process(question)
-        try:
-            return await ask_process(question)
-        except EngineFault as error:
-            if not device.is_cpu:
-                on_crash(error.what)
-                await trio.lowlevel.checkpoint()  # that may have cancelled this probe
-            raise
-
-    return SpeedProbe(
-        ProbePorts(
-            home=this_node.settings.home,
-            wanted=partial(_wanted, this_node, store, parts, LLAMA_ENGINE),
-            at_work=at_work,
-            memory_to_try=lambda: 0,
-            publish_speeds=publish,
-            publish_memory=lambda _: None,
-            running=partial(_running, this_node, seats, store, parts, device.device_id),
-            fingerprint=partial(machine_fingerprint, f"{device.name} {digest_hex(build.encode())}"),
-            ask=ask,
-            arithmetic=Arithmetic.FLOAT32_OVER_STORED,
-            is_slowed=lambda: device.is_cpu and card().slowdown > 1,
-            file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
-            publish_disk=publish_disk,
-            # On the CPU, llama.cpp is like MLX with the kernels. A GPU's speed is not bounded by the cores.
-            own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
-            must_give_way=is_needed if has_own_memory else None,
-        ),
-        seats.runners.probe_gate,
-    )
-
-
-async def _wanted(
-    this_node: ThisNode, store: ModelStore, parts: PartStore | None, engine: str
-) -> Mapping[str, LayerShape]:
-    def held() -> list[ModelCard]:
-        of_parts = [part.info.card for part in parts.all()] if parts else []
-        return [found for model in store.held() if (found := _card_of(store, None, model.model_id))] + of_parts
-
-    own = this_node.own_card()
-    if engine not in own.engines:
-        return {}
-    others = [other for other in this_node.mesh.topology().nodes if other.node_id != this_node.node_id]
-    return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=own.arithmetic, engine=engine)
-
-
-def _is_at_work(this_node: ThisNode, seats: SeatService) -> bool:
-    has_runners = this_node.own_card().memory_promised_bytes or seats.runners.pids() or seats.loads_standby
-    return bool(has_runners) or available_bytes() < PROBE_BYTES
-
-
-def _is_gpu_needed(this_node: ThisNode, seats: SeatService, gpu: Device) -> bool:
-    """Whether a seat is on this GPU, or any runner loads or computes."""
-    card = this_node.own_card()
-    return (
-        gpu.device_id in card.gpus_in_use
-        or any(seat.state != "ready" for seat in card.seats)
-        or any(each.sessions for each in seats.runners.heartbeats().values())
-    )
-
-
-def _running(
-    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device_id: str
-) -> Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]:
-    """The runners whose steps tell the speed of one device of llama.cpp, or of MLX if `device_id` is empty."""
-    card = this_node.own_card()
-    placements = {placement.placement_id: placement for placement in card.placements}
-    held = {SeatKey(seat.instance_id, seat.epoch, seat.seat_index): seat.placement_id for seat in card.seats}
-    found: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
-    for key, heartbeat in seats.runners.heartbeats().items():
-        placement = placements.get(held.get(key, PlacementId("")))
-        if placement is not None and only_device(placement, key.seat_index) == device_id:
-            model = _card_of(store, parts, placement.model_id)
-            found[key] = heartbeat, placement, model and with_kv_format(model, placement.kv_format)
-    return found
-
-
-def only_device(placement: Placement, seat_index: int) -> str | None:
-    """The device of llama.cpp that alone determines a seat's speed. Empty for MLX; None if several do, or the disk."""
-    seat = placement.seats[seat_index]
-    if placement.engine_of(seat) != LLAMA_ENGINE:
-        return ""
-    match seat.offload:
-        case Offload((), _, 0):
-            return CPU_DEVICE
-        case Offload((gpu,), 0, 0) if gpu.layers == seat.layers:
-            return gpu.device_id
-        case _:
-            return None
-
-
-def _card_of(store: ModelStore, parts: PartStore | None, model_id: ModelId) -> ModelCard | None:
-    try:
-        info = store.info(model_id)
-    except (MeshinferError, OSError):
-        return None  # just removed, or damaged: loading the model will report it
-    if info is None and parts is not None and (part := parts.find(model_id)):
-        info = part.info
-    return info.card if info else None

@@ -13,9 +13,10 @@ from trio.testing import MockClock
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB
-from meshinfer.serving.machine import speed_probe
+from meshinfer.serving.machine import node_probes, speed_probe
+from meshinfer.serving.machine.node_probes import device_probe
 from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
-from meshinfer.serving.machine.speed_probe import GAVE_WAY_SECONDS, device_probe
+from meshinfer.serving.machine.speed_probe import GAVE_WAY_SECONDS
 from meshinfer.topology.placement import DeviceLayers, Offload, Seat
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer_testing.machine_cards import gaming_pc, speeds
@@ -65,8 +66,8 @@ class Pc(Node):
 @pytest.fixture
 def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pc:
     found = Pc(tmp_path)
-    monkeypatch.setattr(speed_probe, "ask_process", found.ask)
-    monkeypatch.setattr(speed_probe, "available_bytes", lambda: GIB)
+    monkeypatch.setattr(node_probes, "ask_process", found.ask)
+    monkeypatch.setattr(node_probes, "available_bytes", lambda: GIB)
     return found
 
 

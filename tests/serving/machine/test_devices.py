@@ -17,7 +17,7 @@ from meshinfer.config import Settings
 from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices
 from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.serving.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, NodeDevices, device_rules
-from meshinfer.serving.machine.speed_probe import only_device
+from meshinfer.serving.machine.node_probes import only_device
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
 from meshinfer.system import nvidia
 from meshinfer.testing.cards import node_card
