@@ -603,7 +603,7 @@ RENAMED = {
     "serving.held_seat:dialled_by": "topology.seat_channels:dialled_by",
     "serving.seat_runners:WORD_SECONDS": "serving.seats.runners:LISTEN_SECONDS",
     "serving.give_way:GiveWay": "serving.seats.probe_gate:ProbeGate",
-    "serving.machine.speed_probe:PROBE_BYTES": "serving.machine.node_probes:PROBE_BYTES",
+    "serving.machine.speed_probe:PROBE_BYTES": "serving.machine.probe_room:PROBE_BYTES",
     "serving.machine.speed_probe:SHARING_DEVICES": "serving.machine.node_probes:SHARING_DEVICES",
     "serving.machine.speed_probe:device_probe": "serving.machine.node_probes:device_probe",
     "serving.machine.speed_probe:node_probe": "serving.machine.node_probes:node_probe",

@@ -59,9 +59,11 @@ from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.serving.machine.other_programs import wait_for_calm
+from meshinfer.serving.machine.other_programs import probe_loads, wait_for_calm, watching_others
+from meshinfer.system.cpu import thread_count, usable_cores
 from meshinfer.system.disk_speed import mapped_read_rate
 from meshinfer.system.gpu_backends import hide_gpus
+from meshinfer.system.host import is_linux
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.topology.devices import CPU_DEVICE
@@ -467,7 +469,8 @@ def _reference(directory: Path, question: Path) -> str:
 
 
 def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: str, disk: Path | None) -> str:
-    # Other programs on this machine go first. The priority stays low, since the process ends after this job.
+    # Other programs go first, except where Linux gives each session an equal share. The session's priority is not
+    # lowered: the probe would starve on a machine that is never idle, and it is killed when a runner has work.
     lower_priority(10)
     named = [kind for kind in kinds.split(",") if kind]
     given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
@@ -486,7 +489,11 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
         measure = partial(speed.measure, device_id=device)
     wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
     began = time.monotonic()
-    measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
+    with watching_others() as shares:
+        measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
+    peak, usual = probe_loads(shares, usable_cores())
+    included = 0.0 if is_linux() and thread_count() == 1 else usual  # a single thread is timed in CPU time
+    measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
     disk_rate = mapped_read_rate(disk) if disk else 0.0
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, disk_rate)).decode()
 

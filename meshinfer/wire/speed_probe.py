@@ -137,6 +137,10 @@ class MeasuredKind:
     spread: Annotated[float, at_least(0)]
     """Spread of the decode steps: half the interquartile range, divided by the median."""
     samples: Annotated[int, at_least(0)]
+    peak_load: Annotated[float, finite(0)] = 0.0
+    """Other programs' share of all cores in the busiest half second of the probe."""
+    included_load: Annotated[float, finite(0)] = 0.0
+    """Their usual share during the probe, which `speed` includes. 0 if the probe's clock does not depend on them."""
 
 
 StoppedBy = Literal["", "refused", "pressure", "time"]

@@ -66,7 +66,7 @@ def test_status_shows_this_node(running: RunningAgent):
 
 
 def test_the_speed_of_both_engines_is_measured(running: RunningAgent):
-    """Before the first chat, because no probe runs beside a runner."""
+    """Before the first chat, because no probe runs beside a working runner."""
 
     def is_measured() -> bool:
         (node,) = get(running.url, "/topology")["nodes"].values()

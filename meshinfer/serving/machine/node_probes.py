@@ -12,16 +12,17 @@ import trio
 
 from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import ModelId, PlacementId, digest_hex
-from meshinfer.base.units import MIB
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.serving.machine.probe_room import ProbeRoom, RunnerWork
 from meshinfer.serving.machine.speed_book import wanted_kinds
 from meshinfer.serving.machine.speed_probe import ProbePorts, SpeedProbe
 from meshinfer.serving.machine.speed_process import MEASURING_SECONDS, ProbeQuestion, ask_process, machine_fingerprint
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.host import has_unified_memory
 from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
@@ -30,8 +31,6 @@ from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, 
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
-PROBE_BYTES = 300 * MIB
-"""A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
 SHARING_DEVICES = 2
 """So many devices of llama.cpp share the time of one probe. Further ones take as long as each of these."""
 
@@ -55,8 +54,14 @@ def node_probe(
 
     # A GPU reports its limit, which changes: with other programs on CUDA, with iogpu.wired_limit_mb on a Mac.
     is_gpu = arithmetic is Arithmetic.AS_STORED
+    work = RunnerWork()
+
+    def room() -> ProbeRoom:
+        return _room(this_node, seats, work, is_gpu and not has_unified_memory() and _holds_seats(this_node, seats))
 
     def memory_to_try() -> int:
+        if room().has_runners:  # the trial would push out their weights
+            return 0
         if is_gpu or (settings.memory_limit_bytes and not settings.memory_limit_follows):
             return 0
         return min(card().memory_usable_bytes, int(available_bytes() * (1 - settings.memory_reserve)))
@@ -69,7 +74,7 @@ def node_probe(
         ProbePorts(
             home=settings.home,
             wanted=partial(_wanted, this_node, store, parts, DEFAULT_ENGINE),
-            at_work=partial(_is_at_work, this_node, seats),
+            at_work=lambda: not room().may_start,
             memory_to_try=memory_to_try,
             publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
             publish_memory=(lambda _: None) if is_gpu else limit_memory or publish_memory,
@@ -79,6 +84,8 @@ def node_probe(
             arithmetic=arithmetic,
             is_slowed=lambda: card().slowdown > 1,
             own_card=card,
+            must_give_way=lambda: room().must_give_way,
+            load=lambda: card().load,
         ),
         seats.runners.probe_gate,
     )
@@ -94,12 +101,15 @@ def device_probe(
     on_crash: Callable[[str], None] = lambda _why: None,
 ) -> SpeedProbe:
     """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
-    card = this_node.own_card
-    has_own_memory = not device.shares_ram and device.pool != MAIN_POOL
-    is_needed = partial(_is_gpu_needed, this_node, seats, device)
+    card, work = this_node.own_card, RunnerWork()
 
-    def at_work() -> bool:
-        return (is_needed() or available_bytes() < PROBE_BYTES) if has_own_memory else _is_at_work(this_node, seats)
+    def room() -> ProbeRoom:
+        if device.is_cpu or device.shares_ram:
+            return _room(this_node, seats, work, False)
+        if device.pool == MAIN_POOL:  # MLX computes on this GPU, too
+            return _room(this_node, seats, work, _holds_seats(this_node, seats))
+        # Its weights take no RAM from the runners.
+        return replace(_room(this_node, seats, work, device.device_id in card().gpus_in_use), has_runners=False)
 
     def publish(speeds: tuple[KindSpeed, ...]) -> None:
         listed = card().devices
@@ -122,7 +132,8 @@ def device_probe(
         try:
             return await ask_process(question)
         except EngineFault as error:
-            if not device.is_cpu:
+            # A GPU that holds layers works. It may only lack the memory for a probe.
+            if not device.is_cpu and device.device_id not in card().gpus_in_use:
                 on_crash(error.what)
                 await trio.lowlevel.checkpoint()  # that may have cancelled this probe
             raise
@@ -131,7 +142,7 @@ def device_probe(
         ProbePorts(
             home=this_node.settings.home,
             wanted=partial(_wanted, this_node, store, parts, LLAMA_ENGINE),
-            at_work=at_work,
+            at_work=lambda: not room().may_start,
             memory_to_try=lambda: 0,
             publish_speeds=publish,
             publish_memory=lambda _: None,
@@ -144,7 +155,8 @@ def device_probe(
             publish_disk=publish_disk,
             # On the CPU, llama.cpp is like MLX with the kernels. A GPU's speed is not bounded by the cores.
             own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
-            must_give_way=is_needed if has_own_memory else None,
+            must_give_way=lambda: room().must_give_way,
+            load=lambda: card().load,
         ),
         seats.runners.probe_gate,
     )
@@ -164,18 +176,19 @@ async def _wanted(
     return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=own.arithmetic, engine=engine)
 
 
-def _is_at_work(this_node: ThisNode, seats: SeatService) -> bool:
-    has_runners = this_node.own_card().memory_promised_bytes or seats.runners.pids() or seats.loads_standby
-    return bool(has_runners) or available_bytes() < PROBE_BYTES
+def _holds_seats(this_node: ThisNode, seats: SeatService) -> bool:
+    return bool(this_node.own_card().memory_promised_bytes or seats.runners.pids())
 
 
-def _is_gpu_needed(this_node: ThisNode, seats: SeatService, gpu: Device) -> bool:
-    """Whether a seat is on this GPU, or any runner loads or computes."""
-    card = this_node.own_card()
-    return (
-        gpu.device_id in card.gpus_in_use
-        or any(seat.state != "ready" for seat in card.seats)
-        or any(each.sessions for each in seats.runners.heartbeats().values())
+def _room(this_node: ThisNode, seats: SeatService, work: RunnerWork, is_device_taken: bool) -> ProbeRoom:
+    # Standbys and helping runners are not among the card's seats, but send heartbeats.
+    heartbeats = seats.runners.heartbeats().values()
+    loads = seats.loads_standby or any(seat.state != "ready" for seat in this_node.own_card().seats)
+    return ProbeRoom(
+        available_bytes(),
+        has_runners=bool(heartbeats) or _holds_seats(this_node, seats),
+        has_work=work.observe(heartbeats) or loads,
+        is_device_taken=is_device_taken,
     )
 
 

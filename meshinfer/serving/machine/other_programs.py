@@ -7,9 +7,12 @@ average is no substitute: it counts the node's own runners, so a node that serve
 from __future__ import annotations
 
 import os
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from statistics import median_low
 
 import psutil
 
@@ -26,6 +29,10 @@ CALM_CORES = 0.25
 """The machine counts as idle while other programs use less than this many cores."""
 CALM_LOOK_SECONDS = 0.25
 """The system counts CPU time in steps of 10 ms, so a shorter interval is too coarse."""
+WATCH_SECONDS = 0.5
+"""Interval of measurements during a probe: about as long as one of its parts. Raising it hides a disturbed part."""
+DISTURBING_CORES = 0.5
+"""Less does not disturb a probe. The agent and the system use that much in some intervals."""
 _COUNTED_TWICE = frozenset({"guest", "guest_nice", "interrupt", "dpc"})
 """User time includes the first two on Linux, and system time the others on Windows."""
 
@@ -65,8 +72,8 @@ def _times_of_usable_cores() -> dict[str, float]:
     return {name: sum(getattr(core, name) for core in cores) for name in cores[0]._fields}
 
 
-def read_cpu_seconds() -> CpuSeconds:
-    """The system's present counters."""
+def read_cpu_seconds(with_children: bool = True) -> CpuSeconds:
+    """The system's present counters. Without the children, which take long to list, those count as other programs."""
     machine = _times_of_usable_cores()
     # Time that a hypervisor took counts as used: it is lost, too.
     counted = {name: seconds for name, seconds in machine.items() if name not in _COUNTED_TWICE}
@@ -75,7 +82,7 @@ def read_cpu_seconds() -> CpuSeconds:
     this = psutil.Process(os.getpid())
     own = sum(this.cpu_times()[:4])  # includes children that have ended, on systems that count them
     children: set[int] = set()
-    for child in this.children(recursive=True):
+    for child in this.children(recursive=True) if with_children else ():
         try:
             own += sum(child.cpu_times()[:4])
         except psutil.Error:  # the child ended meanwhile
@@ -118,3 +125,30 @@ def wait_for_calm(
         before, now = now, read()
         if (others_share(before, now) or 0.0) * usable_cores() < CALM_CORES:
             return
+
+
+@contextmanager
+def watching_others() -> Generator[list[float]]:
+    """Yields a list that gets other programs' share of all cores for every `WATCH_SECONDS` of the block."""
+    shares: list[float] = []
+    ended = threading.Event()
+
+    def watch() -> None:
+        now = read_cpu_seconds(with_children=False)
+        while not ended.wait(WATCH_SECONDS):
+            before, now = now, read_cpu_seconds(with_children=False)
+            shares.append(others_share(before, now) or 0.0)
+
+    thread = threading.Thread(target=watch, name="other programs", daemon=True)
+    thread.start()
+    try:
+        yield shares
+    finally:
+        ended.set()
+        thread.join()
+
+
+def probe_loads(shares: Sequence[float], cores: int) -> tuple[float, float]:
+    """The peak and the median of the shares from `watching_others`. Shares too small to disturb count as 0."""
+    disturbing = [share if share * cores >= DISTURBING_CORES else 0.0 for share in shares] or [0.0]
+    return max(disturbing), median_low(disturbing)

@@ -5,9 +5,12 @@ so that neither unplugging a laptop nor a restart repeats them. A kind of weight
 
 - when it is wanted and has no number under the present fingerprint;
 - when a recurrence is wanted with it that has no number;
-- when its number is unsteady (a busy machine): every ten minutes, a few times after each start; the best one is kept;
+- when other programs disturbed its probe: soon after they have calmed down, a few times after each start;
+- when its number is unsteady: every ten minutes while the machine is idle, a few times after each start;
 - when real runs have contradicted its number;
 - after a failed probe, with a growing back-off.
+
+Of several measurements the best is kept. A disturbed one never replaces an undisturbed one.
 """
 
 from __future__ import annotations
@@ -33,7 +36,13 @@ UNSTEADY_SPREAD = 0.1
 """Half the interquartile range of the decode steps / their median. Above it, a number is good to about 20 % at best."""
 UNSTEADY_AGAIN_SECONDS = 600.0
 UNSTEADY_TRIES = 3
-"""A machine that is never idle keeps the best of these."""
+"""A machine that is never steady keeps the best of these."""
+DISTURBED_LOAD = 0.1
+"""A probe is disturbed if other programs used more than this share of all cores. From there on, they slow down a card."""
+IDLE_LOAD = 0.15
+"""A machine is idle up to this load on its card, which lags behind the true load by up to 0.1."""
+DISTURBED_AGAIN_SECONDS = (20.0, 60.0, 600.0, 3600.0)
+"""Least pause after the first, the second and further probes of a disturbed kind. After these it is not repeated."""
 FAILED_AGAIN_SECONDS = (60.0, 600.0, 3600.0)
 """Back-off after the first, the second, and every further failure in a row."""
 USUAL_KIND = "q4g64"
@@ -104,7 +113,8 @@ class _Tries:
     """Measurements of one kind since the agent's start or the last change of fingerprint."""
 
     count: int = 0
-    not_before: float = 0.0
+    at: float = 0.0
+    """The end of the latest probe; before the first one, when the kind was first wanted."""
     recurrences: tuple[str, ...] = ()
     """Those that the latest probe was asked for. An engine may not know them."""
 
@@ -120,6 +130,8 @@ class SpeedBook:
     _failures: int = 0
     _failed_until: float = 0.0
     _doubted: set[str] = field(default_factory=set[str])
+    _still_doubted: set[str] = field(default_factory=set[str])
+    """Doubted kinds whose next probe was disturbed. They are repeated like disturbed ones."""
 
     @classmethod
     def from_bytes(cls, data: bytes, fingerprint: str) -> SpeedBook:
@@ -151,6 +163,7 @@ class SpeedBook:
         self.fingerprint = fingerprint
         self._tries.clear()
         self._doubted.clear()
+        self._still_doubted.clear()
         self._failures, self._failed_until = 0, 0.0
         return True
 
@@ -162,22 +175,28 @@ class SpeedBook:
         return True
 
     def doubt(self) -> None:
-        """Measure all kinds again. The old numbers stay until then, and are replaced even by worse ones."""
+        """Measure all kinds again. The old numbers stay until then, and are replaced even by slower or less steady ones."""
         self._doubted = set(self.by_kind)
 
-    def due(self, wanted: Mapping[str, LayerShape], now: float) -> dict[str, LayerShape]:
-        """Kinds to measure now; none if all are known or if it is too early to try again."""
+    def due(self, wanted: Mapping[str, LayerShape], now: float, load: float = 0.0) -> dict[str, LayerShape]:
+        """Kinds to measure now, while other programs use the share `load` of all cores."""
         if now < self._failed_until:
             return {}
-        return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, shape, now)}
+        return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, shape, now, load)}
 
-    def _is_due(self, kind: str, shape: LayerShape, now: float) -> bool:
+    def _is_due(self, kind: str, shape: LayerShape, now: float, load: float) -> bool:
         if (known := self.by_kind.get(kind)) is None or kind in self._doubted:
             return True
-        tries = self._tries.setdefault(kind, _Tries(not_before=now + UNSTEADY_AGAIN_SECONDS))
+        tries = self._tries.setdefault(kind, _Tries(at=now))
         if not set(shape.recurrences) <= {*_recurrences(known.speed), *tries.recurrences}:
             return True
-        return known.spread > UNSTEADY_SPREAD and tries.count < UNSTEADY_TRIES and now >= tries.not_before
+        if load > max(IDLE_LOAD, known.included_load / 2):  # half the load gives a better number on a busy machine, too
+            return False
+        if is_disturbed(known) or kind in self._still_doubted:
+            pauses = DISTURBED_AGAIN_SECONDS[max(0, tries.count - 1) :]
+            return bool(pauses) and now >= tries.at + pauses[0]
+        is_unsteady = known.spread > UNSTEADY_SPREAD
+        return is_unsteady and tries.count < UNSTEADY_TRIES and now >= tries.at + UNSTEADY_AGAIN_SECONDS
 
     def measured(
         self, report: SpeedReport, now: float, asked: Mapping[str, LayerShape] | None = None
@@ -187,13 +206,19 @@ class SpeedBook:
         kinds, changed = self.by_kind, list[str]()
         for new in report.kinds:
             tries = self._tries.setdefault(new.kind, _Tries())
-            tries.count, tries.not_before = tries.count + 1, now + UNSTEADY_AGAIN_SECONDS
+            tries.count, tries.at = tries.count + 1, now
             tries.recurrences = (asked or {}).get(new.kind, LayerShape()).recurrences
             old = kinds.get(new.kind, new)
-            is_better = old is new or new.kind in self._doubted or _quality(new) > _quality(old)
+            is_doubted = new.kind in self._doubted | self._still_doubted
+            is_spoiled = is_disturbed(new) and not is_disturbed(old)
+            is_better = old is new or (is_doubted and not is_spoiled) or _quality(new) > _quality(old)
+            self._doubted.discard(new.kind)
+            if is_better:
+                self._still_doubted.discard(new.kind)
+            elif is_doubted:
+                self._still_doubted.add(new.kind)
             merged = _with_recurrences_of(new, old) if is_better else _with_recurrences_of(old, new)
             if is_better or merged != old:
-                self._doubted.discard(new.kind)
                 # The newest comes last; if there are too many, the oldest are dropped.
                 kinds.pop(new.kind, None)
                 kinds[new.kind] = merged
@@ -224,17 +249,36 @@ class SpeedBook:
         return tuple(KindSpeed(kind, applied(kind, measured.speed)) for kind, measured in sorted(self.by_kind.items()))
 
 
+def is_disturbed(measured: MeasuredKind) -> bool:
+    """Whether other programs were busy during any part of the probe."""
+    return measured.peak_load > DISTURBED_LOAD
+
+
+def without_load(measured: MeasuredKind, node: NodeCard) -> NodeSpeed:
+    """The measured speed without the load that it includes and that planners would add again as `node.slowdown`.
+
+    At most the present load is taken out, so a prediction is never faster than the measurement.
+    """
+    if not node.keeps_weights:  # without the kernels, the clock is CPU time
+        return measured.speed
+    return measured.speed.slower(1 / replace(node, load=min(node.load, measured.included_load)).slowdown)
+
+
 def _recurrences(speed: NodeSpeed) -> tuple[str, ...]:
     return tuple(each.name for each in speed.recurrences)
 
 
 def _with_recurrences_of(measured: MeasuredKind, other: MeasuredKind) -> MeasuredKind:
-    """`measured` with the recurrences that only `other` has."""
+    """`measured` with the recurrences that only `other` has. If those were disturbed, so is the result."""
     speed = measured.speed
     further = tuple(each for each in other.speed.recurrences if not speed.recurrence(each.name))
-    return replace(measured, speed=replace(speed, recurrences=speed.recurrences + further))
+    peak_load = max(measured.peak_load, other.peak_load if further else 0.0)
+    return replace(measured, speed=replace(speed, recurrences=speed.recurrences + further), peak_load=peak_load)
 
 
-def _quality(measured: MeasuredKind) -> tuple[float, float]:
-    """The steadier measurement is better. Of two that other programs disturbed, the faster one was disturbed less."""
-    return -measured.spread, measured.speed.stream_bytes_per_second
+def _quality(measured: MeasuredKind) -> tuple[bool, float, float]:
+    """Undisturbed is better, then steadier. A constant load is steady too, so of two disturbed ones the faster is better."""
+    speed = measured.speed
+    if is_disturbed(measured):
+        return False, 0.0, speed.stream_bytes_per_second * speed.flops_per_second
+    return True, -measured.spread, speed.stream_bytes_per_second

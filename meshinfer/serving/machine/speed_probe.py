@@ -1,16 +1,15 @@
 """Decides when this node measures its own speed: the driver around `speed_book`, `calibration` and `throttling`.
 
-    every 2 s ─► is a kind due, and no runner here? ─► probe process ─► speed book ─► speed.json, node card
-                                                            ╳ killed when a runner starts
-    heartbeats of runners ─► calibration, throttling ─────────────────────────────► node card
+    every 2 s ─► is a kind due, and are all runners idle? ─► probe process ─► speed book ─► speed.json, node card
+                                                                 ╳ killed when a runner starts or gets work
+    heartbeats of runners ─► calibration, throttling ─────────────────────────────────────► node card
 
 The node's card is first published without speeds, so that the agent's start waits for nothing. A probe never runs next
-to a runner: each would slow the other down. So it starts only while this node holds no seat, and a runner that starts
-ends it first (`probe_gate`); it is repeated when the node is free again.
+to a working runner: each would slow the other down. A runner that starts ends it first (`probe_gate`), and one that gets
+work ends it within half a second (`must_give_way`). It does run next to idle runners, because a model can stay loaded
+for days.
 
 MLX has one probe, and each device of llama.cpp has another, with a speed book of its own. They take turns.
-A discrete GPU without a seat is also measured next to idle runners, until one gets a session. Otherwise a model that stays
-loaded on the CPU would keep it unused for ever.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from meshinfer.planning.measured import assumed_speed, node_rates, with_recurren
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
-from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook
+from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, is_disturbed, without_load
 from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.machine.throttling import Throttling
 from meshinfer.serving.seats.held_seat import SeatKey
@@ -55,6 +54,10 @@ SESSION_LOOK_SECONDS = 0.25
 """How soon a probe next to idle runners notices a session."""
 GAVE_WAY_SECONDS = 60.0
 """It then waits this long, so that it does not start between any two turns of a conversation."""
+LONGEST_GAVE_WAY_SECONDS = 960.0
+"""That wait doubles each time in a row, up to this. Lowering it wastes more probes on a node that is rarely idle."""
+QUIET_SECONDS = 20.0
+"""How long runners must have been idle before a probe starts. A coding agent runs most of its tools in less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,7 @@ class ProbePorts:
     wanted: Callable[[], Awaitable[Mapping[str, LayerShape]]]
     """Kinds of weights whose speed this node should know."""
     at_work: Callable[[], bool]
-    """Whether a probe must wait: memory is promised here, a runner is running, or memory is short."""
+    """Whether a probe must wait: a runner has work, or memory is short."""
     memory_to_try: Callable[[], int]
     """Bytes that runners may use, as far as is known now; 0 if the operator has set a limit, or a GPU has its own."""
     publish_speeds: Callable[[tuple[KindSpeed, ...]], None]
@@ -88,6 +91,8 @@ class ProbePorts:
     publish_disk: Callable[[float], None] = lambda _bytes_per_second: None
     must_give_way: Callable[[], bool] | None = None
     """For a probe that may start next to runners: whether it has to end now."""
+    load: Callable[[], float] = lambda: 0.0
+    """Other programs' recent share of all cores."""
 
 
 class SpeedProbe:
@@ -104,6 +109,7 @@ class SpeedProbe:
         """Step count of each live runner at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
         self._not_before = -math.inf
+        self._gave_way_seconds = GAVE_WAY_SECONDS
 
     async def run(self) -> None:
         """Poll, measure and calibrate until cancelled; a running probe process is killed then."""
@@ -125,12 +131,18 @@ class SpeedProbe:
                     self._publish(book)
             self._calibrate(book)
             wanted = await ports.wanted()
-            due = book.due(wanted, trio.current_time())
-            if due and trio.current_time() >= self._not_before and not ports.at_work():
+            due = book.due(wanted, trio.current_time(), ports.load())
+            if due and self._may_start():
                 await self._probe(book, due)
             await sleep_to_tick(LOOK_SECONDS)
 
     # --- measuring ------------------------------------------------------------------------------
+
+    def _may_start(self) -> bool:
+        ports, now = self._ports, trio.current_time()
+        if ports.must_give_way is not None and ports.must_give_way():
+            self._not_before = max(self._not_before, now + QUIET_SECONDS)
+        return now >= self._not_before and not ports.at_work()
 
     async def _probe(self, book: SpeedBook, due: Mapping[str, LayerShape]) -> None:
         ports = self._ports
@@ -148,6 +160,9 @@ class SpeedProbe:
                 "a probe of %s was cancelled because a runner needs the node or another probe runs", ", ".join(due)
             )
             return
+        self._gave_way_seconds = GAVE_WAY_SECONDS
+        if any(is_disturbed(each) for each in report.kinds):
+            log.info("other programs disturbed the speed probe of %s", ", ".join(due))
         for kind in book.measured(report, trio.current_time(), due):
             self._calibration.forget(kind)
             self._throttling.forget()
@@ -165,7 +180,8 @@ class SpeedProbe:
         async def give_way(scope: trio.CancelScope) -> None:
             while not must_give_way():
                 await sleep_to_tick(SESSION_LOOK_SECONDS)
-            self._not_before = trio.current_time() + GAVE_WAY_SECONDS
+            self._not_before = trio.current_time() + self._gave_way_seconds
+            self._gave_way_seconds = min(2 * self._gave_way_seconds, LONGEST_GAVE_WAY_SECONDS)
             scope.cancel()
 
         outcome: SpeedReport | MeshinferError | None = None
@@ -227,7 +243,7 @@ class SpeedProbe:
         if self._ports.own_card is None:
             return
         now, before = trio.current_time(), self._throttling.factor
-        node = replace(self._ports.own_card(), speeds=book.speeds(self._calibration.applied))
+        node = replace(self._ports.own_card(), speeds=book.speeds(partial(self._calibrated, book)))
         for key, (heartbeat, placement, card) in stepping.items():
             if card is None:
                 continue
@@ -262,9 +278,9 @@ class SpeedProbe:
     # --- publishing -----------------------------------------------------------------------------
 
     def _publish(self, book: SpeedBook) -> None:
-        speeds, factor = book.speeds(self._corrected), self._throttling.factor
+        speeds, factor = book.speeds(partial(self._corrected, book)), self._throttling.factor
         if not speeds and factor > 1 and self._ports.own_card is not None:
-            # No probe runs next to a runner, so a node that got layers right after its start has only its real runs.
+            # A node that has had work since its start has only its real runs.
             slower = assumed_speed(self._ports.own_card()).slower(factor)
             speeds = tuple(KindSpeed(kind, slower) for kind in sorted(self._unmeasured)[:KINDS_LIMIT])
         for new in speeds:
@@ -274,8 +290,15 @@ class SpeedProbe:
         self._ports.publish_speeds(tuple(KindSpeed(new.kind, self._published[new.kind]) for new in speeds))
         self._ports.publish_disk(book.present.disk_bytes_per_second)
 
-    def _corrected(self, kind: str, measured: NodeSpeed) -> NodeSpeed:
-        speed = self._calibration.applied(kind, measured).slower(self._throttling.factor)
+    def _calibrated(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:
+        own_card, known = self._ports.own_card, book.by_kind[kind]
+        # A factor comes from steps without load, so it takes the load out already.
+        if own_card is not None and known.included_load and self._calibration.factor(kind) == 1:
+            return without_load(known, own_card())
+        return self._calibration.applied(kind, measured)
+
+    def _corrected(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:
+        speed = self._calibrated(book, kind, measured).slower(self._throttling.factor)
         return speed if self._is_plausible(kind, speed) else measured
 
     # --- speed.json -----------------------------------------------------------------------------

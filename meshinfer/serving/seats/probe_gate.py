@@ -13,7 +13,7 @@ T = TypeVar("T")
 class ProbeGate:
     """Runs one probe at a time, and none while a runner is being started.
 
-    This does not know about runners that have started. The caller of `probe` must check first that there is none, and
+    This does not know about runners that have started. The caller of `probe` must check first that none has work, and
     the caller of `start` must count its runner as soon as `start` returns.
     """
 

@@ -5,4 +5,4 @@ import sys
 if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
     from meshinfer.serving.machine.speed_book import SpeedBook
 
-    SpeedBook.due = lambda self, wanted, now: {}
+    SpeedBook.due = lambda self, *arguments: {}

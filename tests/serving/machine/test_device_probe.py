@@ -1,4 +1,4 @@
-"""When the devices of llama.cpp are measured on a node that holds a model. The probe process is fake."""
+"""When MLX and the devices of llama.cpp are measured on a node that holds a model. The probe process is fake."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import GIB
+from meshinfer.base.units import GIB, MIB
 from meshinfer.serving.machine import node_probes, speed_probe
-from meshinfer.serving.machine.node_probes import device_probe
+from meshinfer.serving.machine.node_probes import device_probe, node_probe
 from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
-from meshinfer.serving.machine.speed_probe import GAVE_WAY_SECONDS
+from meshinfer.serving.machine.speed_probe import GAVE_WAY_SECONDS, QUIET_SECONDS
+from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import DeviceLayers, Offload, Seat
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer_testing.machine_cards import gaming_pc, speeds
@@ -39,24 +40,30 @@ class Pc(Node):
         super().__init__(home)
         card = gaming_pc()
         unmeasured = tuple(replace(each, speeds=()) for each in card.devices)
-        self.own = replace(card, devices=unmeasured, memory_promised_bytes=GIB)
+        self.own = replace(card, devices=unmeasured, memory_promised_bytes=GIB, disk_bytes_per_second=1e9)
         self.wanted, self.sessions = {"q4_k": LayerShape()}, 0
+        self.steps, self.available_bytes = 1, GIB
+        self.memory_limit_bytes, self.memory_reserve = 0, 0.1
 
     def announce(self, **changes: Any) -> None:
         # With a known disk, the probe uses no thread, for which the virtual clock would not wait.
         self.own = replace(self.own, **changes | {"disk_bytes_per_second": 1e9})
         self.card = self.own.devices[0].speeds
 
-    def start(self, nursery: trio.Nursery) -> None:
-        node: Any = SimpleNamespace(own_card=lambda: self.own, announce=self.announce, settings=self)
+    def start(self, nursery: trio.Nursery, device_id: str = "Vulkan0") -> None:
+        """Start the probe of a device of llama.cpp, or MLX's if `device_id` is empty."""
+        node: Any = SimpleNamespace(
+            own_card=lambda: self.own, announce=self.announce, update_card=self.announce, settings=self
+        )
         runners = SimpleNamespace(
-            probe_gate=self.probe_gate, heartbeats=lambda: {KEY: heartbeat(1, 0.1, self.sessions)}, pids=dict
+            probe_gate=self.probe_gate, heartbeats=lambda: {KEY: heartbeat(self.steps, 0.1, self.sessions)}, pids=dict
         )
         seats: Any = SimpleNamespace(runners=runners, loads_standby=False)
-        for device in self.own.devices:
-            ports = device_probe(node, seats, node, None, device, "build")._ports  # pyright: ignore[reportPrivateUsage]
-            fakes = {"wanted": self.wants, "running": lambda: self.running, "fingerprint": str, "in_thread": at_once}
-            nursery.start_soon(speed_probe.SpeedProbe(replace(ports, **fakes), self.probe_gate).run)
+        device = self.own.device(device_id)
+        probe = device_probe(node, seats, node, None, device, "build") if device else node_probe(node, seats, node)
+        fakes = {"wanted": self.wants, "running": lambda: self.running, "fingerprint": str, "in_thread": at_once}
+        ports = replace(probe._ports, **fakes)  # pyright: ignore[reportPrivateUsage]
+        nursery.start_soon(speed_probe.SpeedProbe(ports, self.probe_gate).run)
 
     @property
     def measured(self) -> list[str]:
@@ -67,7 +74,7 @@ class Pc(Node):
 def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pc:
     found = Pc(tmp_path)
     monkeypatch.setattr(node_probes, "ask_process", found.ask)
-    monkeypatch.setattr(node_probes, "available_bytes", lambda: GIB)
+    monkeypatch.setattr(node_probes, "available_bytes", lambda: found.available_bytes)
     return found
 
 
@@ -105,7 +112,57 @@ async def test_a_gpu_with_layers_is_not_measured(pc: Pc, nursery: trio.Nursery, 
 async def test_a_throttled_cpu_is_noticed(pc: Pc, nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     pc.wanted = {CARD.weight_kind: LayerShape()}
     pc.announce(memory_promised_bytes=0, devices=pc.own.devices[:1])
-    pc.start(nursery)
+    pc.start(nursery, CPU_DEVICE)
     await trio.sleep(11)
     await step_for(pc, 10, 30)
     assert published_slowness(pc) > 10
+
+
+both_engines = pytest.mark.parametrize("device_id", ["", CPU_DEVICE], ids=["mlx", "llama"])
+
+
+@both_engines
+async def test_the_cpu_is_measured_beside_an_idle_model_if_memory_allows(
+    pc: Pc, device_id: str, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    pc.available_bytes = 500 * MIB
+    pc.start(nursery, device_id)
+    await trio.sleep(100)
+    assert pc.asked == []
+    pc.available_bytes = GIB
+    await trio.sleep(100)
+    assert pc.ended == ["answered"]
+    assert pc.asked[0].memory_bytes == 0, "a memory trial would push out the model"
+
+
+@both_engines
+@pytest.mark.parametrize(
+    "change", [("sessions", 1), ("steps", 2), ("available_bytes", MIB)], ids=["session", "shared prefill", "memory"]
+)
+async def test_a_probe_beside_a_model_gives_way_at_once(
+    pc: Pc, device_id: str, change: tuple[str, int], nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    pc.start(nursery, device_id)
+    await trio.sleep(1)
+    setattr(pc, *change)
+    await trio.sleep(0.5)
+    assert pc.ended == ["killed"]
+
+
+async def test_no_probe_starts_in_short_pauses(pc: Pc, nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+    pc.sessions = 1
+    pc.start(nursery, CPU_DEVICE)
+    await trio.sleep(1)
+    pc.sessions = 0
+    for _ in range(20):
+        pc.steps += 1
+        await trio.sleep(QUIET_SECONDS - 5)
+    assert pc.asked == []
+
+
+async def test_probes_that_never_finish_become_rare(pc: Pc, nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+    pc.start(nursery, CPU_DEVICE)
+    for _ in range(3600):
+        await trio.sleep(1)
+        pc.steps += len(pc.asked) > len(pc.ended)
+    assert pc.ended == ["killed"] * 7

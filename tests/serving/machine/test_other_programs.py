@@ -12,6 +12,7 @@ from meshinfer.serving.machine.other_programs import (
     OthersLoad,
     is_news,
     others_share,
+    probe_loads,
     read_cpu_seconds,
     wait_for_calm,
 )
@@ -75,3 +76,11 @@ def test_a_probe_waits_a_limited_time_for_other_programs(busy_seconds: float, wa
     slept: list[float] = []
     wait_for_calm(5.0, lambda: CpuSeconds(min(sum(slept), busy_seconds), 0.0, sum(slept)), slept.append)
     assert sum(slept) == waited
+
+
+@pytest.mark.parametrize(
+    ("shares", "loads"),
+    [([], (0, 0)), ([0.1, 0.2], (0, 0)), ([0, 0, 0.5, 0, 0], (0.5, 0)), ([0.5, 0.9, 0.5, 0], (0.9, 0.5))],
+)
+def test_a_burst_during_a_probe_counts_as_its_peak_load(shares: list[float], loads: tuple[float, float]):
+    assert probe_loads(shares, cores=2) == loads

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import BadInput
 from meshinfer.serving.machine.speed_book import (
+    DISTURBED_AGAIN_SECONDS,
     FAILED_AGAIN_SECONDS,
     FINGERPRINTS_LIMIT,
     KINDS_LIMIT,
@@ -21,7 +22,7 @@ from meshinfer.serving.machine.speed_book import (
 )
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import KindSpeed
-from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed
+from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
 from meshinfer_testing.machine_cards import cpu, gguf_model, speeds, with_llama
 
@@ -247,3 +248,74 @@ def test_the_rate_of_the_disk_outlasts_later_probes_and_a_restart() -> None:
     book.measured(replace(report("q4_k"), disk_bytes_per_second=2e9), 0.0)
     book.measured(report("q6_k"), 1.0)
     assert SpeedBook.from_bytes(book.to_bytes(), "machine").present.disk_bytes_per_second == 2e9
+
+
+# --- disturbed probes -----------------------------------------------------------------------------
+
+ONE = {"q4g64": LayerShape()}
+
+
+def disturbed(speed: NodeSpeed = SPEED, load: float = 0.5) -> SpeedReport:
+    """Its decode steps are perfectly steady."""
+    return SpeedReport((MeasuredKind("q4g64", speed, 0.0, 5, load, load),), None, 1.0)
+
+
+def test_a_disturbed_probe_is_repeated_soon_after_the_load_has_fallen() -> None:
+    book = SpeedBook("m")
+    book.measured(disturbed(load=0.9), 0)
+    assert not book.due(ONE, 1e9, load=0.9)
+    assert not book.due(ONE, 1, load=0.0)
+    assert book.due(ONE, DISTURBED_AGAIN_SECONDS[0], load=0.0)
+    assert book.due(ONE, DISTURBED_AGAIN_SECONDS[0], load=0.3)
+
+
+def test_a_busy_machine_measures_an_unknown_kind() -> None:
+    assert SpeedBook("m").due(ONE, 0, load=1.0)
+
+
+def test_disturbed_probes_are_limited_until_the_next_start() -> None:
+    book, probes = SpeedBook("m"), 0
+    for now in range(0, 100_000, 10):
+        if book.due(ONE, now):
+            book.measured(disturbed(), now)
+            probes += 1
+    assert probes == len(DISTURBED_AGAIN_SECONDS) + 1
+    restarted = SpeedBook.from_bytes(book.to_bytes(), "m")
+    assert not restarted.due(ONE, 0)
+    assert restarted.due(ONE, DISTURBED_AGAIN_SECONDS[0])
+
+
+def test_an_undisturbed_number_replaces_a_steadier_disturbed_one() -> None:
+    book = SpeedBook("m")
+    book.measured(disturbed(SPEED.slower(2)), 0)
+    book.measured(report("q4g64", spread=0.05), 30)
+    assert book.by_kind["q4g64"].speed == SPEED
+    assert not book.due(ONE, 1e9)
+
+
+def test_a_disturbed_probe_neither_replaces_a_doubted_number_nor_ends_the_doubt() -> None:
+    book = SpeedBook("m")
+    book.measured(report("q4g64"), 0)
+    book.doubt()
+    assert book.measured(disturbed(SPEED.slower(4)), 10) == ()
+    assert not book.due(ONE, 11)
+    assert book.due(ONE, 1000)
+    book.measured(report("q4g64", spread=0.05, speed=SPEED.slower(2)), 1000)
+    assert book.by_kind["q4g64"].speed == SPEED.slower(2)
+    assert not book.due(ONE, 1e9)
+
+
+def test_a_disturbed_recurrence_is_measured_again() -> None:
+    book = SpeedBook("m")
+    book.measured(report("q4g64"), 0)
+    book.measured(disturbed(replace(SPEED.slower(2), recurrences=(RecurrenceSpeed("delta", 1, 0, 1, 0),))), 10)
+    assert replace(book.by_kind["q4g64"].speed, recurrences=()) == SPEED
+    assert book.due(ONE, 1000)
+
+
+def test_a_file_without_loads_counts_as_undisturbed() -> None:
+    book = SpeedBook("m")
+    book.measured(report("q4g64"), 0)
+    earlier = book.to_bytes().replace(b',"peak_load":0.0,"included_load":0.0', b"")
+    assert b"_load" not in earlier
+    assert SpeedBook.from_bytes(earlier, "m").by_kind == book.by_kind

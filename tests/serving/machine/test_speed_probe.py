@@ -63,6 +63,7 @@ class Node:
         self.probe_gate = ProbeGate()
         self.own_card: Callable[[], NodeCard] | None = None
         self.speed = SPEED
+        self.load = 0.0
 
     async def ask(self, question: ProbeQuestion) -> SpeedReport:
         self.asked.append(question)
@@ -76,7 +77,7 @@ class Node:
             self.ended.append(end)
         if self.error:
             raise self.error
-        kinds = tuple(MeasuredKind(kind, self.speed, 0.01, 5) for kind, _ in question.kinds)
+        kinds = tuple(MeasuredKind(kind, self.speed, 0.01, 5, self.load, self.load) for kind, _ in question.kinds)
         return SpeedReport(kinds, self.memory if question.memory_bytes else None, MEASURING_SECONDS)
 
     async def wants(self) -> dict[str, LayerShape]:
@@ -97,6 +98,7 @@ class Node:
             in_thread=at_once,
             is_slowed=lambda: self.is_slowed,
             own_card=self.own_card,
+            load=lambda: self.load,
         )
         return SpeedProbe(ports, self.probe_gate)
 
@@ -162,7 +164,7 @@ async def test_a_changed_machine_is_measured_again(node: Node, autojump_clock) -
     assert node.kinds == ["q4g64"]
 
 
-async def test_nothing_is_measured_while_a_runner_lives(node: Node, autojump_clock) -> None:
+async def test_nothing_is_measured_while_a_runner_works(node: Node, autojump_clock) -> None:
     node.busy = True
 
     def rest(nursery: trio.Nursery) -> None:
@@ -483,3 +485,19 @@ async def test_a_node_that_never_had_time_to_measure_publishes_its_real_runs(
     await step_for(node, 10, 8, base=UNMEASURED_NODE)
     assert node.asked == []
     assert published_slowness(node, UNMEASURED_NODE) == pytest.approx(8)
+
+
+async def test_a_start_beside_a_busy_program_counts_its_load_once_and_is_corrected_when_it_ends(
+    node: Node, nursery: trio.Nursery, autojump_clock
+) -> None:
+    def card() -> NodeCard:
+        return node_card("a", computes_float32=True, keeps_weights=True, cpu_cores=2, load=node.load)
+
+    node.own_card, node.load, node.speed = card, 0.5, SPEED.slower(2)
+    nursery.start_soon(node.probe().run)
+    await trio.sleep(3600)
+    assert len(node.asked) == 1
+    assert published_slowness(node) * card().slowdown == pytest.approx(2)
+    node.load, node.speed = 0.0, SPEED
+    await trio.sleep(10)
+    assert node.card == (KindSpeed("q4g64", SPEED),)
