@@ -60,10 +60,9 @@ from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import probe_loads, wait_for_calm, watching_others
-from meshinfer.system.cpu import thread_count, usable_cores
+from meshinfer.system.cpu import cpu_timer, thread_count, usable_cores
 from meshinfer.system.disk_speed import mapped_read_rate
 from meshinfer.system.gpu_backends import hide_gpus
-from meshinfer.system.host import is_linux
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.topology.devices import CPU_DEVICE
@@ -492,7 +491,8 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     with watching_others() as shares:
         measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
     peak, usual = probe_loads(shares, usable_cores())
-    included = 0.0 if is_linux() and thread_count() == 1 else usual  # a single thread is timed in CPU time
+    # The CPU time of a single thread does not depend on other programs.
+    included = 0.0 if thread_count() == 1 and cpu_timer() is time.process_time else usual
     measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
     disk_rate = mapped_read_rate(disk) if disk else 0.0
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, disk_rate)).decode()
