@@ -61,6 +61,7 @@ def first_card(
         engines=settings.offered_engines(installed_extras()),
         reads_gguf=True,
         uses_mtp=settings.mtp,
+        uses_gguf_mtp=settings.mtp,
         reads_images=True,
         runs_embedders=True,
         helps=() if settings.shared_prefill else None,

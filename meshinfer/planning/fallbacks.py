@@ -24,7 +24,7 @@ from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engine_choice import best_engines, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, combinations, engines_of, on_engines
-from meshinfer.planning.model_card import ModelCard, with_vision
+from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
 from meshinfer.planning.mtp import is_head_worth_it, with_head
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
 from meshinfer.planning.problem import memory_in_turn
@@ -87,9 +87,9 @@ def _choose_snapshots(query: PlanQuery, search: Search) -> Preview:
 
 def _choose_head(query: PlanQuery, search: Search) -> Preview:
     """Leave room for the MTP head, unless that is clearly slower or takes a further node."""
-    if query.card.mtp is None:
+    if query.card.any_head is None:
         return search(query)
-    without = replace(query, card=replace(query.card, mtp=None))
+    without = replace(query, card=without_mtp(query.card))
     if not any(node.uses_mtp for node in query.topology.nodes):
         return search(without)
     return _with_part_or_without(search, query, without, is_head_worth_it)

@@ -1,7 +1,7 @@
 """Memory that a seat of llama.cpp needs on each device and in each pool (`topology.devices`).
 
     each device   its layers' weights as stored, their KV caches and states, and a compute buffer
-    the last one  also the LM head and its logits, and the draft model and vision encoder
+    the last one  also the LM head and its logits, and the draft model, MTP head and vision encoder
     the RAM       also the embedding, experts that the CPU computes, snapshots, replay logs and parked conversations
 
 llama.cpp allocates all of it when it loads the layers. Sizes of layer ranges are differences of prefix sums, because the
@@ -19,11 +19,13 @@ from itertools import accumulate
 from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import (
     CACHE_BLOCK_TOKENS,
+    MTP_WINDOW_TOKENS,
     STATE_ELEMENT_BYTES,
     EmbedderCard,
     LayerCard,
     ModelCard,
     TensorBytes,
+    without_mtp,
 )
 from meshinfer.planning.plan import PoolMemory, SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
@@ -42,6 +44,8 @@ SPARE_LOGIT_ROWS = 16
 """Rows of logits beyond one for each slot, for draft tokens."""
 LAST_STAGE_LOGITS = 4
 """Copies of the logits in the RAM of a last stage that gets hidden states: llama.cpp's output buffer is that much larger."""
+MTP_CHUNK_TOKENS = 128
+"""Entries of its KV cache that an MTP head computes at once. More would need a larger compute buffer."""
 ALWAYS_TIED = frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"})
 """llama.cpp reads no LM head of their own, so a last stage also has the embedding in its RAM."""
 _REPACKED_KINDS = frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"})
@@ -130,12 +134,20 @@ class LlamaNeeds:
         """Experts on the disk pass through the RAM, one layer at a time."""
         self._staging = max(each[0] + each[1] for each in sizes.values()) // 2
         self._logits = (concurrency + SPARE_LOGIT_ROWS) * card.vocab_size * _FLOAT_BYTES
-        self._compute = self._compute_bytes(sizes)
+        self._compute = self._compute_bytes(sizes, self._chunk, self._pool_tokens)
+        self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
+        """What an MTP head takes on the last stage's last device, and in its RAM besides the embedding."""
+        if engine and engine.mtp:
+            cells = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS
+            compute = self._compute_bytes(sizes, MTP_CHUNK_TOKENS, cells) + 2 * card.vocab_size * _FLOAT_BYTES
+            self._mtp = DeviceBytes(_stored(engine.mtp.weights), 2 * engine.mtp.kv_elements_per_token * cells, compute)
+            # The hidden states of its window, and three copies of a step's.
+            self._mtp_host_bytes = (MTP_WINDOW_TOKENS + 3 * self._chunk) * card.hidden_size * _FLOAT_BYTES
         self._first = DeviceBytes()
         """What only the first stage has on its last device."""
         if (draft := card.draft) is not None:
             tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
-            needs = LlamaNeeds(replace(draft, vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
+            needs = LlamaNeeds(replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
             self._first = needs.on_cpu(0, draft.layer_count, Offload())
         if (vision := card.vision) is not None:
             weights, activations = self._first.weights + _stored(vision.weights), self._first.activations
@@ -153,9 +165,9 @@ class LlamaNeeds:
         kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
         return weights - experts, experts, kv, (self._slots + 1) * state, snapshot
 
-    def _compute_bytes(self, layers: Iterable[LayerCard]) -> int:
+    def _compute_bytes(self, layers: Iterable[LayerCard], chunk: int, pool_tokens: int) -> int:
         """A device's buffer for a prefill chunk: the widest layer's arrays, and the attention mask."""
-        card, chunk = self.card, self._chunk
+        card = self.card
         inner = card.intermediate_size or 4 * card.hidden_size
         widest = max(
             max(3 * inner + 2 * layer.experts_per_token * card.hidden_size, 8 * layer.convolution_channels)
@@ -164,11 +176,12 @@ class LlamaNeeds:
         carried = card.activation_elements_per_token or card.hidden_size
         # Without flash attention, which has no float32, the scores of all heads are in memory.
         pair = _FLOAT_BYTES * (1 + card.attention_heads) if self.kv_format == "f32" else 2
-        return chunk * (_FLOAT_BYTES * (6 * carried + widest) + pair * self._pool_tokens)
+        return chunk * (_FLOAT_BYTES * (6 * carried + widest) + pair * pool_tokens)
 
     def _has_embedding(self, start: int, end: int) -> bool:
         card = self.card
-        return start == 0 or (end == card.layer_count and card.tied_embeddings and card.model_type in ALWAYS_TIED)
+        is_read_last = self._mtp.weights > 0 or (card.tied_embeddings and card.model_type in ALWAYS_TIED)
+        return start == 0 or (end == card.layer_count and is_read_last)
 
     def _ends(self, start: int, end: int, *, has_embedding: bool) -> DeviceBytes:
         """What the seat's last device holds besides its layers. A tied LM head needs no copy of an embedding that is there."""
@@ -176,8 +189,9 @@ class LlamaNeeds:
         if end < card.layer_count:
             return first
         tied = _stored(card.embedding) if card.tied_embeddings and not has_embedding else 0
-        weights = first.weights + _stored(card.head) + tied
-        return replace(first, weights=weights, activations=first.activations + self._logits)
+        weights = first.weights + _stored(card.head) + tied + self._mtp.weights
+        activations = first.activations + self._logits + self._mtp.activations
+        return replace(first, weights=weights, cache=first.cache + self._mtp.cache, activations=activations)
 
     def placeholder_bytes(self, start: int, end: int) -> tuple[int, int]:
         """The caches that the device with the seat's first layer holds for layers of other stages, and their snapshot."""
@@ -200,6 +214,7 @@ class LlamaNeeds:
         card = self.card
         weights = _stored(card.every_stage) + (_stored(card.embedding) if self._has_embedding(start, end) else 0)
         cache = llama_host_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
+        cache += self._mtp_host_bytes if end == card.layer_count else 0
         logits = 1 if start == 0 else LAST_STAGE_LOGITS if end == card.layer_count else 0
         return DeviceBytes(weights, cache, self._compute + logits * self._logits)
 

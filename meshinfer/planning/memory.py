@@ -27,6 +27,7 @@ from meshinfer.planning.model_card import (
     ModelCard,
     with_kv_format,
     with_vision,
+    without_mtp,
 )
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.work import recurrence_of
@@ -83,6 +84,7 @@ def seat_memory(
     prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
     if placement.engine_of(seat) == LLAMA_ENGINE:
         pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
+        card = card if placement.mtp else without_mtp(card)
         return LlamaNeeds(card, *pool, placement.snapshots).seat_memory(seat.start, seat.end, seat.offload, node)
     arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
     card = with_kv_format(card, kv_format)

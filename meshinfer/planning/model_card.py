@@ -147,6 +147,8 @@ class EngineCard:
     placeholders: Annotated[tuple[Annotated[tuple[Count, ...], sized(0, 1024)], ...], sized(0, 1024)] = ()
     """By a stage's first layer: the layers whose caches it may allocate besides its own, unless it has the whole model
     (`engine.llama.slices`). Empty if no stage does."""
+    mtp: MtpCard | None = None
+    """The head of a GGUF file, which only llama.cpp runs. In `ModelCard.mtp`, earlier releases would give it to MLX."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +209,7 @@ class ModelCard:
     can_speculate: bool = True
     """Whether its caches can drop rejected draft tokens."""
     mtp: MtpCard | None = None
-    """The head in its files, or the separate one with which it is to be placed (`with_draft`)."""
+    """For MLX: the head in its files, or the separate one with which it is to be placed (`with_draft`)."""
     engines: Annotated[tuple[EngineCard, ...], sized(0, 8)] = ()
     """The engines that run it; the other fields describe it for the first one. Empty: MLX alone, with `cut_points`."""
     mixes_engines: bool = False
@@ -226,6 +228,11 @@ class ModelCard:
         """How `engine` runs it; None if it does not."""
         listed = self.engines or (EngineCard("mlx", self.cut_points),)
         return next((each for each in listed if each.engine == engine), None)
+
+    @property
+    def any_head(self) -> MtpCard | None:
+        """Its MTP head, whichever engine runs it."""
+        return self.mtp or next((each.mtp for each in self.engines if each.mtp), None)
 
     @property
     def is_separate_head(self) -> bool:
@@ -323,6 +330,13 @@ def draft_of(card: ModelCard) -> str:
     return card.draft.model_id if card.draft else ""
 
 
+def without_mtp(card: ModelCard) -> ModelCard:
+    """`card`, to be placed without an MTP head."""
+    if card.any_head is None:
+        return card
+    return replace(card, mtp=None, engines=tuple(replace(each, mtp=None) for each in card.engines))
+
+
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """`card`, to be placed with this draft model, for speculative decoding. The first stage's memory then includes it.
 
@@ -333,6 +347,7 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """
     if draft.digest == card.digest:
         raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
+    card = without_mtp(card)  # a session has one source of draft tokens
     if draft.mtp and draft.mtp.separate_for:
         if card.model_type not in draft.mtp.separate_for or draft.hidden_size != card.hidden_size:
             raise BadInput(
@@ -340,7 +355,6 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
                 expected="a head that was trained with that model",
             )
         return replace(card, draft=draft, mtp=draft.mtp)
-    card = replace(card, mtp=None)  # a session has one source of draft tokens
     for each in (card, draft):
         if not each.can_speculate:
             raise BadInput(

@@ -19,7 +19,7 @@ from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
-from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision
+from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision, without_mtp
 from meshinfer.planning.mtp import with_head
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
@@ -185,7 +185,7 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
     if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
         return refused(why)
     needs = LlamaNeeds(
-        with_vision(card, wanted=False),
+        without_mtp(with_vision(card, wanted=False)),
         placement.context_tokens,
         placement.concurrency,
         chunk_tokens,

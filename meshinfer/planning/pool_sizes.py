@@ -16,7 +16,7 @@ from meshinfer.planning.cut_points import boundaries, furthest
 from meshinfer.planning.engines import Engines, combinations, engines_on, on_engines
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
-from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.model_card import ModelCard, with_kv_format, without_mtp
 from meshinfer.planning.offloads import Offloads
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
@@ -119,7 +119,7 @@ def fits_in_order(
     """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
     not. Of `constraints`, only the engine and experts on the disk count.
     """
-    card = replace(card, mtp=None, vision=None)  # a placement can do without them
+    card = replace(without_mtp(card), vision=None)  # a placement can do without them
 
     @cache
     def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:

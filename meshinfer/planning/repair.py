@@ -32,7 +32,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import cut_points, engines_on, offers, on_engines
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_room_for
-from meshinfer.planning.model_card import ModelCard, draft_of, with_vision
+from meshinfer.planning.model_card import ModelCard, draft_of, with_vision, without_mtp
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.problem import Problem
@@ -277,10 +277,15 @@ def with_engines(
         )
         if engines:
             derived = on_engines(with_vision(card, wanted=placement.vision), engines)
-            problem = Problem(topology, derived, workload, constraints, [node], chunk_tokens, engines=engines)
-            chosen = problem.seat(0, problem.bounds.index(seat.start), problem.bounds.index(seat.end))
-            engine = chosen.engine or DEFAULT_ENGINE
-            seats[index] = replace(chosen, engine="" if engine == placement.engine else engine)
+            # The devices leave room for an MTP head only if the seat then fits.
+            for each in (derived, without_mtp(derived)) if placement.mtp else (without_mtp(derived),):
+                problem = Problem(topology, each, workload, constraints, [node], chunk_tokens, engines=engines)
+                chosen = problem.seat(0, problem.bounds.index(seat.start), problem.bounds.index(seat.end))
+                engine = chosen.engine or DEFAULT_ENGINE
+                seats[index] = replace(chosen, engine="" if engine == placement.engine else engine)
+                tried = replace(so_far, seats=tuple(seats))
+                if not seat_memory(each, tried, index, node, chunk_tokens).shortfall_bytes:
+                    break
         settled.append(index)
     return seats
 

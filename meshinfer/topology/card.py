@@ -321,6 +321,8 @@ class NodeCard:
     """A digest of its names of models (`wire.model_records`); empty if it has none. None for earlier releases."""
     takes_copies: bool = field(default=False, kw_only=True)
     """It runs extra instances of language models, and frees them. False for earlier releases, and if `instances_per_model` is 1."""
+    uses_gguf_mtp: bool = field(default=False, kw_only=True)
+    """As `uses_mtp`, for the heads of GGUF files. Earlier releases run heads only on MLX."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -26,6 +26,7 @@ from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, 
 from tests.e2e.vision_mesh import picture, question_about
 from tests.engine.embedding.references import TINY_INPUTS, random_tensor, write_json, write_tiny
 from tests.engine.embedding.test_mlx import cosines, expected
+from tests.engine.llama.stage_kit import write_predicting_gguf
 from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
 from tests.engine.mlx.vision_models import write_model
@@ -134,6 +135,14 @@ def test_a_split_model_uses_its_mtp_head(mesh: LocalMesh, tmp_path: Path) -> Non
     assert split(mesh, model)["mtp"]
     words = {"role": "user", "content": " ".join(f"w{n}" for n in range(30))}
     drafts = chat(mesh, model, words, max_tokens=100, temperature=1, seed=1)["draft_tokens"]
+    assert drafts["proposed_by_mtp"] > 0 < drafts["accepted"]
+
+
+def test_a_split_gguf_model_uses_its_mtp_head(mesh: LocalMesh, tmp_path: Path) -> None:
+    file = write_predicting_gguf(tmp_path / "gguf", "qwen3next+mtp") / "model.gguf"
+    model = add(mesh, file.rename(tmp_path / "predicting-gguf.gguf"))
+    assert split(mesh, model, engine="llama")["mtp"]
+    drafts = chat(mesh, model, question(30), max_tokens=100, temperature=1, seed=1, ignore_eos=True)["draft_tokens"]
     assert drafts["proposed_by_mtp"] > 0 < drafts["accepted"]
 
 

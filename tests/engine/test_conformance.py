@@ -38,7 +38,7 @@ from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
 from tests.engine.block_kit import export_chain, import_chain, of_layers
-from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model
+from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model, write_predicting_gguf
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
@@ -67,7 +67,9 @@ class Subject:
 
 def llama_subject(recipe: str, **keys: Any) -> Subject:
     write = partial(write_gguf_model, recipe, layers=LAYERS, keys=keys)
-    return Subject(partial(find_engine, "llama"), write, llama_greedy, None, LLAMA_VOCABULARY, allocates_pool=True)
+    return Subject(
+        partial(find_engine, "llama"), write, llama_greedy, write_predicting_gguf, LLAMA_VOCABULARY, allocates_pool=True
+    )
 
 
 def exact_greedy(_directory: Path, prompt: Sequence[int], count: int) -> list[int]:

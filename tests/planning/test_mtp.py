@@ -6,16 +6,19 @@ import pytest
 
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.errors import BadInput
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
 from meshinfer.planning.model_card import ModelCard, MtpCard, TensorBytes, with_draft
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.repair import taken_over
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
+from meshinfer.topology.placement import Seat
+from meshinfer_testing.machine_cards import as_gguf, with_llama
 
 PLAIN = replace(model_card((20 * MIB,) * 8), embedding=TensorBytes(4 * MIB), tied_embeddings=False)
 HEAD = MtpCard(TensorBytes(20 * MIB), 64)
@@ -69,6 +72,66 @@ def test_a_posted_placement_keeps_its_head_if_the_memory_allows():
     verdicts = [validate_placement(posted, mesh(free), MODEL) for free in (300, 170)]
     assert [each.placement.mtp for each in verdicts if isinstance(each, Plan)] == [True, False]
     assert "mtp" not in placement_to_json(best(mesh(170)).placement)
+
+
+GGUF = as_gguf(PLAIN)
+GGUF_WITH_HEAD = replace(GGUF, engines=(GGUF.engines[0], replace(GGUF.engines[1], mtp=HEAD)))
+
+
+def gguf_mesh(*engines: str, earlier: int | None = None, free_mib: int = 2000) -> Topology:
+    """A node for each of `engines`. That with the index `earlier` runs heads only on MLX."""
+    nodes = mesh(*[free_mib] * len(engines))
+    cards = [
+        replace(with_llama(node), engines=(engine,), uses_gguf_mtp=index != earlier)
+        for index, (node, engine) in enumerate(zip(nodes.nodes, engines, strict=True))
+    ]
+    return Topology.of(cards, nodes.links)
+
+
+def halves(nodes: Topology) -> Plan:
+    seats = (
+        Seat(node.node_id, 4 * index, 4 * index + 4, engine=node.engines[0]) for index, node in enumerate(nodes.nodes)
+    )
+    posted = replace(best(mesh(300)).placement, seats=tuple(seats))
+    verdict = validate_placement(posted, nodes, GGUF_WITH_HEAD, may_fetch=True)
+    assert isinstance(verdict, Plan), verdict
+    return verdict
+
+
+@pytest.mark.parametrize(
+    ("engines", "earlier", "has_head"),
+    [
+        (("llama", "llama"), None, True),
+        (("mlx", "llama"), None, True),
+        (("llama", "mlx"), None, False),
+        (("mlx", "mlx"), None, False),
+        (("llama", "llama"), 0, False),
+        (("llama", "llama"), 1, False),
+    ],
+)
+def test_the_head_of_a_gguf_file_needs_a_last_stage_of_llama_cpp(
+    engines: tuple[str, str], earlier: int | None, has_head: bool
+):
+    assert halves(gguf_mesh(*engines, earlier=earlier)).placement.mtp == has_head
+
+
+def test_a_last_stage_of_llama_cpp_is_counted_with_the_head_and_the_embedding():
+    with_head, without = (halves(gguf_mesh("llama", "llama", earlier=each)).memory for each in (None, 0))
+    assert with_head[0] == without[0]
+    assert with_head[1].weight_bytes - without[1].weight_bytes == 24 * MIB
+    assert with_head[1].cache_bytes > without[1].cache_bytes
+
+
+def test_the_head_of_a_gguf_file_never_prevents_a_plan_or_a_repair():
+    assert best(gguf_mesh("llama"), GGUF_WITH_HEAD).placement.mtp
+    assert not best(gguf_mesh("llama"), with_draft(GGUF_WITH_HEAD, as_gguf(SMALL))).placement.mtp
+    tight = gguf_mesh("llama", free_mib=best(gguf_mesh("llama"), GGUF).memory[0].need_bytes // MIB + 2)
+    assert best(tight, GGUF_WITH_HEAD) == best(tight, GGUF)
+    old = best(gguf_mesh("llama"), GGUF_WITH_HEAD).placement
+    old = replace(old, seats=(replace(old.seats[0], node_id=NodeId("lost")),))
+    repaired = taken_over(old, 0, tight.nodes[0].node_id, tight, GGUF_WITH_HEAD, PREFILL_CHUNK_TOKENS)
+    assert isinstance(repaired, Plan)
+    assert not repaired.placement.mtp
 
 
 def test_a_draft_model_takes_the_place_of_the_head():

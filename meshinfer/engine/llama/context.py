@@ -98,8 +98,9 @@ class Context:
         self._memory: Any = lc.llama_get_memory(self._pointer)
         self.most_tokens: int = lc.llama_n_ubatch(self._pointer)
         self.use_window = self._range.use_window
-        self._thread_count = 0
-        self.buffer_bytes = _buffer_bytes(lines[first:])
+        self.thread_count = 0
+        """Of the latest step."""
+        self.buffer_bytes = logged_buffer_bytes(lines[first:])
         """KV cache, states, compute buffers and outputs, on all devices."""
 
     def close(self) -> None:
@@ -119,6 +120,11 @@ class Context:
         with self._step(tokens.size):
             return self._range.run(seq_ids, positions, tokens, hidden, logits, images)
 
+    @property
+    def final_states(self) -> Array | None:
+        """See `RangeContext.final_states`."""
+        return self._range.final_states
+
     def run_window(
         self, window: GraphWindow, seq_id: int, position: int, ids: list[int], hidden: Array | None
     ) -> Array:
@@ -129,9 +135,9 @@ class Context:
     @contextmanager
     def _step(self, tokens: int) -> Generator[None]:
         threads, began = _threads(), time.monotonic()
-        if (count := threads.begin_step(tokens)) != self._thread_count:
+        if (count := threads.begin_step(tokens)) != self.thread_count:
             lc.llama_set_n_threads(self._pointer, count, count)
-            self._thread_count = count
+            self.thread_count = count
         yield
         now = time.monotonic()
         threads.end_step(now - began, now)
@@ -210,7 +216,7 @@ def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     return parameters
 
 
-def _buffer_bytes(lines: list[str]) -> int:
+def logged_buffer_bytes(lines: list[str]) -> int:
     """The log is the only C interface to these sizes. A buffer that is reserved again counts with its last size."""
     sizes = [(line[: found.start()], float(found[1])) for line in lines if (found := _BUFFER.search(line))]
     caches = sum(size for name, size in sizes if "compute" not in name)

@@ -11,7 +11,7 @@ import importlib
 import logging
 import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -74,20 +74,28 @@ class LlamaEngine(Engine):
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> LlamaStage:
-        from meshinfer.engine.llama.layer_range import load_range
-        from meshinfer.engine.llama.stage import LlamaStage
-
         seat = load.placement.seats[load.seat_index]
         if seat.ranks > 1:
             raise BadInput("llama.cpp has no tensor parallelism", do="load the model as a pipeline")
-        directory = Path(load.model_path)
-        layers = load_range(
-            directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending
+        done = 0
+
+        def noted(own: int, total: int, more: int) -> None:
+            nonlocal done
+            done = own
+            progress(own, total, more)
+
+        if load.placement.mtp and not load.placement.draft and seat.end == load.placement.layer_count:
+            try:
+                self._stage = _load_stage(load, noted, files_pending, mtp=True)
+            except MeshinferError as error:
+                log.warning("the layers cannot be loaded with the MTP head, and are loaded without it: %s", error)
+            else:
+                return self._stage
+        # A count that does not grow would mean that the load has stalled.
+        self._stage = _load_stage(
+            load, lambda own, total, more: progress(done + own, done + total, more), files_pending
         )
-        self._stage = stage = LlamaStage(layers, load, files_pending)
-        if load.draft_path and not load.placement.mtp:
-            stage.draft = _load_draft(load, layers, progress)
-        return stage
+        return self._stage
 
     def load_embedder(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
@@ -106,6 +114,8 @@ class LlamaEngine(Engine):
             self._stage.set_vision(load)
             if not load.placement.draft:
                 self._stage.drop_draft()
+            if not load.placement.mtp:
+                self._stage.drop_mtp()
 
     def sampler(self) -> Sampler:
         return NumpySampler()
@@ -117,6 +127,31 @@ class LlamaEngine(Engine):
             yield
         except MemoryError as error:
             raise OutOfMemory(f"this node ran out of memory: {error}", do="close other programs") from error
+
+
+def _load_stage(
+    load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool], *, mtp: bool = False
+) -> LlamaStage:
+    """The head comes with the layers, so that both use one LM head. An error frees their weights."""
+    from meshinfer.engine.llama.layer_range import load_range
+    from meshinfer.engine.llama.mtp_head import LlamaMtpHead
+    from meshinfer.engine.llama.stage import LlamaStage
+
+    seat, directory = load.placement.seats[load.seat_index], Path(load.model_path)
+    layers = load_range(
+        directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending, mtp=mtp
+    )
+    with ExitStack() as on_error:
+        on_error.callback(layers.close)
+        head = LlamaMtpHead(layers) if layers.slice.has_mtp else None
+        if head:
+            on_error.callback(head.close)
+        stage = LlamaStage(layers, load, files_pending)
+        on_error.pop_all()
+    stage.mtp = head
+    if load.draft_path and not load.placement.mtp:
+        stage.draft = _load_draft(load, layers, progress)
+    return stage
 
 
 def _load_draft(

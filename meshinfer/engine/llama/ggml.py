@@ -5,9 +5,11 @@ from __future__ import annotations
 import ctypes
 from contextlib import ExitStack
 from functools import cache
+from math import prod
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from meshinfer.base.errors import MissingExtra
 from meshinfer.engine.llama.library import failure, ggml_function, lc
@@ -117,6 +119,12 @@ class _PoolParameters(ctypes.Structure):
         ("strict_cpu", ctypes.c_bool),
         ("paused", ctypes.c_bool),
     )
+
+
+def copy_of_floats(pointer: Any, shape: tuple[int, ...]) -> NDArray[np.float32]:
+    """The array at a `float *` of llama.cpp, which its next batch overwrites."""
+    memory = memory_at(ctypes.addressof(pointer.contents), prod(shape) * 4)
+    return np.frombuffer(memory, np.float32).reshape(shape).copy()
 
 
 def new_context(model: int, parameters: Any, resources: ExitStack) -> int:

@@ -21,7 +21,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolE
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
-from meshinfer.engine.llama.ggml import memory_at, new_context
+from meshinfer.engine.llama.ggml import copy_of_floats, memory_at, new_context
 from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook
 from meshinfer.engine.llama.graph_window import GraphWindow
@@ -30,6 +30,7 @@ from meshinfer.engine.llama.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
 from meshinfer.engine.llama.slices import SHORT_ROPE, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_mtp import head_tensors
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
 from meshinfer.system.memory import advise_huge_pages, anonymous_mappings
@@ -149,8 +150,11 @@ def load_range(
     *,
     progress: Callable[[int, int, int], None] = lambda _loaded, _total, _next: None,
     files_pending: Callable[[], bool] = lambda: False,
+    mtp: bool = False,
 ) -> LayerRange:
     """Load layers `[start, end)` of the model or part in `directory`. `progress` and `files_pending` are as in `Engine.load`.
+
+    With `mtp`, the last layers come with the model's MTP head, if it has one.
 
     Raises:
         BadInput: it is no GGUF model, or cannot be cut there.
@@ -160,12 +164,13 @@ def load_range(
     if not (files := stored_gguf(directory)):
         raise BadInput(f"{directory} has no GGUF file", expected="a GGUF model for llama.cpp")
     header = read_model_header(files, vocabulary=False)
-    layers = slice_of(header, start, end)
+    layers = slice_of(header, start, end, mtp)
     offload = _with_lead_in(offload, layers)
     mapped = cpu_experts_pattern(Offload(disk_expert_layers=offload.disk_expert_layers))
     layers = layers.with_mapped(mapped)
     is_whole = layers.is_first and layers.is_last
     unused = {name for name in header.tensors if is_whole and tensor_use(header, name) == UNUSED}
+    unused -= {tensor.name for tensor in head_tensors(header) if layers.has_mtp}
     on_disk = {tensor.name for tensor, content in layers.tensors if content is TensorContent.MAPPED}
     needed = [tensor for tensor in layers.sources if tensor.name not in unused]
     weight_bytes = sum(tensor.size_bytes for tensor in needed if tensor.name not in on_disk)
@@ -176,6 +181,7 @@ def load_range(
     wait_for_tensors(needed, directory, files_pending, reports.waiting)
 
     parameters = model_parameters(offload, layers.lead_in + end - start, after=layers.further_layers)
+    parameters.load_mtp = layers.has_mtp
     with ExitStack() as resources, logged_lines():
         resources.callback(lambda: parameters)  # the model keeps pointers to its arrays
         embedding = np.empty(layers.embedding.size_bytes if layers.embedding else 1, np.uint8)
@@ -276,6 +282,8 @@ class RangeContext:
         self._window: GraphWindow | None = None
         self._window_changes = 0
         self._takes_images = takes_images
+        self.final_states: NDArray[np.float32] | None = None
+        """What an MTP head reads, for each token of the latest `run`. None without a head, and for several rows."""
         # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
         # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
         self._computes_logits = layers.is_last or not (layers.slice.has_vocabulary or layers.slice.has_trailer)
@@ -291,7 +299,7 @@ class RangeContext:
                 parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
             self.context = new_context(layers.model, parameters, resources)
             self._hook.check()
-            if not (self._computes_logits or layers.slice.has_trailer):
+            if layers.slice.has_mtp or not (self._computes_logits or layers.slice.has_trailer):
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
         self._most_tokens: int = lc.llama_n_ubatch(self.context)
@@ -320,6 +328,8 @@ class RangeContext:
         """Let the next graphs compute only these layers, or all again."""
         if window is not self._window:
             self._window = window
+            if self._layers.slice.has_mtp:  # llama.cpp would abort when it reads the states from a dropped node
+                lc.llama_set_embeddings_nextn(self.context, window is None, False)
             # llama.cpp reuses a graph only if it was built with the same offset, which only an MTP context reads.
             self._window_changes += 1
             lc.llama_set_nextn_layer_offset(self.context, self._window_changes)
@@ -393,6 +403,7 @@ class RangeContext:
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
         result = np.empty((rows, kept, self._result_width), np.float32)
         batches = self._apart(parts, positions, length) if any(parts) else self._micro_batches(sequences, length)
+        states: list[NDArray[np.float32]] = []
         for chosen, begin, end, part in batches:
             first_kept = max(begin, length - kept)
             place, count = first_kept - (length - kept), max(end - first_kept, 0)
@@ -412,6 +423,10 @@ class RangeContext:
                 self._compute(self._batch.fields)
             for number, row in enumerate(chosen if count else ()):
                 self._read(number * count, result[row, place : place + count])
+            if layers.slice.has_mtp and rows == 1:
+                shape = end - begin, lc.llama_model_n_embd(layers.model)
+                states.append(copy_of_floats(lc.llama_get_embeddings_nextn(self.context), shape))
+        self.final_states = np.concatenate(states) if states else None
         return result.reshape(-1, self._vocab_size) if layers.is_last else result
 
     def _micro_batches(self, sequences: Sequence[int], length: int) -> Iterator[_MicroBatch]:

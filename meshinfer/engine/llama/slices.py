@@ -30,6 +30,7 @@ from meshinfer.engine.llama.cuts import (
     vocabulary_size,
 )
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, GgufValueType
+from meshinfer.models.formats.gguf_mtp import head_tensors
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
 from meshinfer.planning.llama_memory import ALWAYS_TIED
 
@@ -110,6 +111,8 @@ class Slice:
     """On a first stage with a stub vocabulary: the table to read instead of the stub."""
     rescaled: tuple[float, float] | None = None
     """A factor that llama.cpp derives from the number of layers: its value in the slice, and the right one."""
+    has_mtp: bool = False
+    """Whether the block of the MTP head follows the layers, and is loaded."""
 
     @property
     def is_first(self) -> bool:
@@ -149,8 +152,12 @@ class Slice:
         return replace(self, tensors=tensors)
 
 
-def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
-    """Layers `[start, end)` as a model. Raises BadInput if the model cannot be cut there."""
+def slice_of(header: GgufHeader, start: int, end: int, mtp: bool = False) -> Slice:
+    """Layers `[start, end)` as a model. With `mtp`, the last layers come with the model's MTP head, if it has one.
+
+    Raises:
+        BadInput: the model cannot be cut there.
+    """
     count = layer_count(header)
     is_first, is_last = start == 0, end == count
     if start >= end or not ({start, end} == {0, count} or {start, end} <= {0, *legal_cuts(header), count}):
@@ -158,28 +165,32 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
     if SHORT_ROPE in header.tensors and (long := header.tensors.get(_LONG_ROPE)):
         offsets, files = {**header.offsets, SHORT_ROPE: long.offset}, {**header.files, SHORT_ROPE: long.file}
         header = replace(header, offsets=offsets, files=files)
+    head = head_tensors(header) if mtp and is_last else ()
     has_vocabulary = is_last or header.architecture in _READING_TOKEN_IDS
     metadata = _Metadata(header, header.shapes[EMBEDDING][0] if has_vocabulary else _STUB_VOCABULARY)
     if is_first and is_last:
         layers = tuple(Layer(each, LayerRole.OWN) for each in range(count))
         tensors = tuple((tensor, TensorContent.STORED) for tensor in header.tensors.values())
         further = header.get("block_count") * header.get("num_loops", 1) - count + _loop_layers(metadata)
-        return Slice(start, end, layers, metadata.values, tensors, {}, {}, has_vocabulary, further)
+        return Slice(start, end, layers, metadata.values, tensors, {}, {}, has_vocabulary, further, has_mtp=bool(head))
     layers = stage_layers(header, start, end)
     _write_out_derived(metadata, header)
-    _renumber(metadata, header, layers)
+    _renumber(metadata, header, layers, has_mtp=bool(head))
+    outer = _outer_tensors(header, start, end, has_vocabulary=has_vocabulary, has_mtp=bool(head))
+    blocks = (*layers, Layer(count, LayerRole.OWN)) if head else layers
     return Slice(
         start,
         end,
         layers,
         metadata.values,
-        (*_outer_tensors(header, start, end, has_vocabulary=has_vocabulary), *_layer_tensors(header, layers)),
+        (*outer, *_layer_tensors(header, blocks)),
         {} if is_first else _nodes(header, start, layers, metadata),
         {} if is_last else _nodes(header, end, layers, metadata),
         has_vocabulary,
-        sum(layer.role is LayerRole.TRAILER for layer in layers) + _loop_layers(metadata),
+        sum(layer.role is LayerRole.TRAILER for layer in layers) + _loop_layers(metadata) + bool(head),
         header.tensors[EMBEDDING] if is_first and not has_vocabulary else None,
         _rescaled(header, len(layers)),
+        bool(head),
     )
 
 
@@ -285,7 +296,8 @@ def _write_out_derived(metadata: _Metadata, header: GgufHeader) -> None:
     if architecture in cuts.WINDOW_PERIODS:
         metadata.put(cuts.WINDOW_PATTERN, cuts.windows(header), *_FLAGS)
     if recurrences := cuts.recurrences(header):
-        metadata.put("attention.recurrent_layers", recurrences, *_FLAGS)
+        of_mtp = [False] * (header.get("block_count") - count)
+        metadata.put("attention.recurrent_layers", recurrences + of_mtp, *_FLAGS)
     if indexers := cuts.indexers(header):
         metadata.put("attention.indexer.types", indexers, *_FLAGS)
     if architecture == "minicpm" and header.get("residual_scale") is None:
@@ -306,15 +318,17 @@ def _rescaled(header: GgufHeader, layers: int) -> tuple[float, float] | None:
     return None
 
 
-def _renumber(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]) -> None:
+def _renumber(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...], *, has_mtp: bool) -> None:
     count, originals = layer_count(header), [layer.original for layer in layers]
     most = header.get("block_count") + header.get("nextn_predict_layers", 0)
     for key, (values, types) in metadata.values.items():
         if types[0] == GgufValueType.ARRAY and not _NOT_BY_LAYER.search(key):
             is_by_layer = count <= len(values) <= most or (key.endswith(".compress_ratios") and len(values) > count)
-            metadata.values[key] = ([values[each] for each in originals] if is_by_layer else values, types)
-    metadata.put("block_count", len(layers))
-    metadata.drop("nextn_predict_layers")
+            if is_by_layer:
+                metadata.values[key] = ([values[each] for each in originals] + values[count : count + has_mtp], types)
+    metadata.put("block_count", len(layers) + has_mtp)
+    if not has_mtp:
+        metadata.drop("nextn_predict_layers")
     for key in _LEADING_COUNTS:
         if header.get(key):
             metadata.put(key, sum(each < header.get(key) for each in originals))
@@ -373,7 +387,7 @@ def _renumber_ngram_layers(metadata: _Metadata, header: GgufHeader, layers: tupl
 
 
 def _outer_tensors(
-    header: GgufHeader, start: int, end: int, *, has_vocabulary: bool
+    header: GgufHeader, start: int, end: int, *, has_vocabulary: bool, has_mtp: bool
 ) -> list[tuple[GgufTensor, TensorContent]]:
     """Those outside the layers. llama.cpp refuses a model that lacks one, or has one too many."""
     is_first, is_last = start == 0, end == layer_count(header)
@@ -391,6 +405,8 @@ def _outer_tensors(
                 tensors.append((replace(tensor, shape=(_STUB_TABLE_ROWS, *tensor.shape[1:])), TensorContent.ZEROS))
         elif name in _VOCABULARY_SIZED and not has_vocabulary:
             tensors.append((replace(tensor, shape=(_STUB_VOCABULARY, *tensor.shape[1:])), TensorContent.ZEROS))
+        elif name == EMBEDDING and has_mtp:
+            tensors.append((tensor, TensorContent.STORED))
         elif use == ENDS and is_last and header.architecture not in ALWAYS_TIED:
             # llama.cpp would load it twice: for the device, and as an embedding that this stage never reads.
             tensors += [(tensor, TensorContent.ABSENT), (replace(tensor, name=HEAD), TensorContent.STORED)]

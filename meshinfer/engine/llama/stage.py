@@ -30,6 +30,7 @@ from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context,
 from meshinfer.engine.llama.draft_model import LlamaDraftModel
 from meshinfer.engine.llama.layer_prefill import LlamaLayerPrefill
 from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange
+from meshinfer.engine.llama.mtp_head import LlamaMtpHead
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
 from meshinfer.engine.llama.vision_encoder import MtmdEncoder
@@ -107,6 +108,7 @@ class LlamaStage(PipelineStage):
         active = self._layers.weight_bytes + self._table.context.buffer_bytes + self.sessions.size_bytes
         active += saved.size_bytes if saved else 0
         active += self.draft.size_bytes if isinstance(self.draft, LlamaDraftModel) else 0
+        active += self.mtp.size_bytes if isinstance(self.mtp, LlamaMtpHead) else 0
         active += self.vision.size_bytes if isinstance(self.vision, MtmdEncoder) else 0
         self._peak_bytes = max(self._peak_bytes, active)
         return MemoryReading(active, 0, resident_bytes(), self._peak_bytes)
@@ -115,6 +117,12 @@ class LlamaStage(PipelineStage):
         if isinstance(self.draft, LlamaDraftModel):
             self.draft.close()
         self.draft = None
+
+    def drop_mtp(self) -> None:
+        """Its weights stay, because llama.cpp frees only whole models."""
+        if isinstance(self.mtp, LlamaMtpHead):
+            self.mtp.close()
+        self.mtp = None
 
     def set_vision(self, load: LoadSeat) -> None:
         """Take or drop the vision encoder as an epoch has it, before `resize`."""
@@ -214,6 +222,9 @@ class LlamaStage(PipelineStage):
             self._begin_verification(_Verification(control, accepted.before if accepted else None, tokens, hidden))
         logits = "all" if control.has_draft_tokens else "last" if control.samples else "none"
         results = self._table.run(caches, tokens, hidden, logits, self._images(row[0] for row in control.rows))
+        context = self._table.context
+        if control.feeds_head and isinstance(self.mtp, LlamaMtpHead) and context.final_states is not None:
+            self.mtp.take(context.final_states[repeated:], context.thread_count)
         if self.outputs:
             return (results[:, repeated:],)
         return results[repeated:] if control.has_draft_tokens else results if control.samples else None

@@ -423,7 +423,8 @@ def with_host_first(offer: ChannelOffer, host: str | None) -> ChannelOffer:
 def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]:
     unused = [piece for piece in index.pieces if piece.use == UNUSED] if share.keeps_unused else []
     card = share.info.card
-    head = needed_by_head(index, card.mtp) if card.mtp and share.end == card.layer_count and not share.rank else ()
+    has_head = card.any_head and share.end == card.layer_count and not share.rank
+    head = needed_by_head(index, card.any_head) if has_head else ()
     encoder = pieces_in(index, card.vision.spans) if card.vision and not (share.start or share.rank) else ()
     needed = (
         *index.needed_by(share.start, share.end, card.layer_count, share.rank, share.ranks),

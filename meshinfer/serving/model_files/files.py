@@ -251,7 +251,7 @@ class ModelFiles:
         """Fetch what the placement's MTP head needs, if layers up to `end` are the last. A stage also runs without it."""
         if not placement.mtp or end != placement.layer_count:
             return
-        choose = partial(needed_by_head, head=None if placement.draft else info.card.mtp)
+        choose = partial(needed_by_head, head=None if placement.draft else info.card.any_head)
         try:
             await _with_progress(lambda watch: part.drop_damaged(choose(part.index), watch), lambda _done, _total: None)
             await self._fetch_pieces(info, choose, lambda _done, _total: None, **how)

@@ -16,7 +16,7 @@ from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, offload_seco
 from meshinfer.serving.seats.seat_states import NEXT_ROLE, NEXT_STATE, ROLES, RoleTraits, SeatEvent, SeatRole
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import DIRECT, Placement
+from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Loaded, Loading, RunnerFailed, RunnerMessage
@@ -336,6 +336,8 @@ class HeldSeat:
         has_draft = key.seat_index > 0 or placement.draft in {"", self.placement.draft}
         if placement.mtp and theirs == placement.leads[-1]:
             has_draft = self.placement.mtp and placement.draft == self.placement.draft
+        elif self.placement.mtp and ours == self.placement.leads[-1] and self.placement.engine_of(ours) == LLAMA_ENGINE:
+            return False  # llama.cpp cannot free the head's weights, and the new placement does not count them
         return (
             self.has_process
             and (self.key.instance_id == key.instance_id or self.serves_any_instance)

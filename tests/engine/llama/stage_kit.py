@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import gguf
 import numpy as np
 
 from meshinfer.engine.llama.library import lc
@@ -19,6 +21,22 @@ LLAMA_VOCABULARY = VOCABULARY
 def write_gguf_model(recipe: str, directory: Path, **options: Any) -> Path:
     tiny_model(recipe, directory, **options).rename(directory / "model.gguf")
     (directory / "config.json").write_text("{}")
+    return directory
+
+
+def write_predicting_gguf(directory: Path, recipe: str = "qwen35+mtp", layers: int = 5, **options: Any) -> Path:
+    """A model whose MTP head is mostly right: its layers change little, and the head passes on the token's embedding."""
+    write_gguf_model(recipe, directory, layers=layers, **options)
+    tensors = {each.name: each.data for each in gguf.GGUFReader(directory / "model.gguf", "r+").tensors}
+    for name, values in tensors.items():
+        if re.search(r"\.(attn_output|ssm_out|ffn_down\w*)\.weight", name):
+            values[:] = 0.03 * values
+        elif name.endswith("nextn.eh_proj.weight"):
+            values[:] = 0.5 * np.eye(*values.shape)
+        elif name.endswith("nextn.enorm.weight"):
+            values[:] = 1
+        elif name.endswith("nextn.shared_head_norm.weight"):
+            values[:] = tensors["output_norm.weight"]
     return directory
 
 

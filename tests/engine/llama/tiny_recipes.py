@@ -285,5 +285,5 @@ RECIPES["inkling2_loop+mini"] = _variant(
     "inkling2_loop", {"loop.start": 6, "loop.end": 18, "attn_res.block_size": 3}, 24
 )
 # Their published files have an MTP block after the layers. DeepSeek-V4's may name one without having it.
-for _name in ("deepseek4", "glm5-next", "qwen35moe", "qwen4exp"):
+for _name in ("deepseek2", "deepseek32", "deepseek4", "glm5-next", "qwen35moe", "qwen3next", "qwen4exp"):
     RECIPES[f"{_name}+mtp"] = _variant(_name, MTP)

@@ -663,3 +663,14 @@ def test_a_runner_is_not_reused_for_another_engine() -> None:
     ready(book)
     book.lease(key(2), other, 60 * MIB, 0.0)
     assert [type(each) for each in book.commit(ref(2, other), 0.0)] == [EndRunner, StartRunner]
+
+
+@pytest.mark.parametrize(("engine", "effect"), [("mlx", RebindRunner), ("llama", StartRunner)])
+def test_only_mlx_frees_an_mtp_head_without_a_new_runner(engine: str, effect: type) -> None:
+    book, plain = ledger(), replace(placement(), seats=(Seat(ME, 0, 8),), engine=engine)
+    book.lease(key(), replace(plain, mtp=True), 60 * MIB, 0.0)
+    book.commit(ref(1, plain), 0.0)
+    book.runner_said(key(), Loaded(50 * MIB, 60 * MIB, 1.0), 0.0)
+    book.runner_said(key(), Linked(1), 0.0)
+    book.lease(key(2), plain, 50 * MIB, 1.0)
+    assert isinstance(book.commit(ref(2, plain), 1.0)[-1], effect)

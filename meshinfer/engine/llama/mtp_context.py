@@ -1,0 +1,93 @@
+"""The llama.cpp context of an MTP head: a second one on the last stage's model, with a KV cache for the head's block alone."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.context import logged_buffer_bytes
+from meshinfer.engine.llama.ggml import GgmlTensor
+from meshinfer.engine.llama.graph_cut import Graph, GraphHook, drop_nodes
+from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
+from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
+from meshinfer.planning.llama_memory import MTP_CHUNK_TOKENS
+from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS
+from meshinfer.system.cpu import thread_count
+
+_NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))
+
+
+class MtpContext:
+    """Runs the head of `layers` on one sequence. An entry is computed from a hidden state and the token that follows it.
+
+    Raises:
+        OutOfMemory: an allocation failed.
+    """
+
+    def __init__(self, layers: LayerRange) -> None:
+        parameters = lc.llama_context_default_params()
+        parameters.ctx_type, parameters.no_perf = lc.LLAMA_CONTEXT_TYPE_MTP, True
+        parameters.n_ctx = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS  # with room for draft tokens
+        parameters.n_batch = parameters.n_ubatch = MTP_CHUNK_TOKENS
+        parameters.n_seq_max = parameters.n_outputs_max = 1
+        parameters.n_threads = parameters.n_threads_batch = thread_count()
+        with ExitStack() as resources, logged_lines() as lines:
+            self._hook = GraphHook(_end_at_cache, resources)
+            self._hook.install(parameters)
+            self._context: Any = ggml.new_context(layers.model, parameters, resources)
+            lc.llama_set_embeddings_nextn(self._context, True, True)
+            self.buffer_bytes = logged_buffer_bytes(lines)
+            self._resources = resources.pop_all()
+        self._batch, self._vocab_size = TokenBatch(MTP_CHUNK_TOKENS), layers.vocab_size
+
+    def close(self) -> None:
+        self._resources.close()
+        self._context = None
+
+    def use_threads(self, count: int) -> None:
+        lc.llama_set_n_threads(self._context, count, count)
+
+    def truncate(self, entries: int) -> None:
+        lc.llama_memory_seq_rm(lc.llama_get_memory(self._context), 0, entries or -1, -1)
+
+    def extend(self, position: int, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
+        """Append an entry for each token and row of `hidden`. Only their keys and values are computed."""
+        for first in range(0, len(tokens), MTP_CHUNK_TOKENS):
+            chunk = slice(first, first + MTP_CHUNK_TOKENS)
+            self._decode(position + first, tokens[chunk], hidden[chunk], with_logits=0)
+
+    def predict(
+        self, position: int, token: int, hidden: NDArray[np.float32]
+    ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+        """Append one entry. Returns the logits of the token after `token`, and the head's own hidden state, each as a row."""
+        self._decode(position, [token], hidden, with_logits=1)
+        logits = ggml.copy_of_floats(lc.llama_get_logits(self._context), (1, self._vocab_size))
+        return logits, ggml.copy_of_floats(lc.llama_get_embeddings_nextn(self._context), hidden.shape)
+
+    def _decode(self, position: int, tokens: Sequence[int], hidden: NDArray[np.float32], with_logits: int) -> None:
+        assert len(hidden) == len(tokens)
+        self._batch.clear()
+        self._batch.add(0, position, list(tokens), with_logits)
+        self._batch.fields.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+        if lc.llama_decode(self._context, self._batch.fields):
+            raise failure(f"llama.cpp failed to compute the MTP head for {len(tokens)} tokens")
+        lc.llama_synchronize(self._context)
+        check_results()
+        self._hook.check()
+
+
+def _end_at_cache(graph: Graph) -> None:
+    """In a graph without logits, drop what follows the KV cache's update. Attention and MLP are most of a block's work."""
+    if not any(GgmlTensor.from_address(each).ne[0] == 0 for each in graph.named("out_ids")):
+        return
+    rows = graph.rows
+    for row in reversed(np.flatnonzero(rows["op"] == _SET_ROWS).tolist()):
+        if GgmlTensor.from_address(int(rows["view_src"][row])).name.startswith(b"cache_"):
+            drop_nodes(graph, (np.arange(len(rows)) > row) & (rows["op"] != _NONE))
+            return

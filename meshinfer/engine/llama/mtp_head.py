@@ -1,0 +1,128 @@
+"""A GGUF model's multi-token prediction head on its last stage (`engine.interface.MtpHead`).
+
+It keeps the model's final hidden states of the latest `MTP_WINDOW_TOKENS` at most. Entry i of its KV cache is computed from the
+hidden state of token i and the embedding of token i+1. Entries of draft tokens come from the head's own outputs, and are dropped
+at once. When the window is full, its later half is computed again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.cpu_sampling import sample_rows
+from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.mtp_context import MtpContext
+from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.planning.llama_memory import MTP_CHUNK_TOKENS
+from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
+
+log = logging.getLogger(__name__)
+
+
+class LlamaMtpHead:
+    """The head that was loaded with `layers`.
+
+    Raises:
+        OutOfMemory: an allocation failed.
+    """
+
+    def __init__(self, layers: LayerRange) -> None:
+        self._vocab_size = layers.vocab_size
+        self._hidden = np.empty((MTP_WINDOW_TOKENS, layers.header.get("embedding_length")), np.float32)
+        """The first rows are the hidden states of `_tokens`."""
+        self._context = MtpContext(layers)
+        self._has_failed = False
+        self._latest: NDArray[np.float32] | None = None
+        self._start = 0
+        """Position of the first token that it holds."""
+        self._tokens: list[int] = []
+        self._entries: list[int] = []
+        """For each entry of the KV cache, the token whose embedding it was computed from."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Without its weights, which count as the stage's."""
+        return self._hidden.nbytes + self._context.buffer_bytes
+
+    def close(self) -> None:
+        self._context.close()
+
+    def take(self, hidden: NDArray[np.float32], threads: int) -> None:
+        """Keep the hidden states of a step for `follow`. The head runs on as many threads as that step."""
+        self._latest = hidden[-(MTP_WINDOW_TOKENS // 2) :]
+        self._context.use_threads(threads)
+
+    def follow(self, tokens: Sequence[int]) -> None:
+        hidden, self._latest = self._latest, None
+        if hidden is None:
+            return
+        position = len(tokens) - len(hidden)
+        held = list(tokens[self._start : position])
+        if held and held == self._tokens[: len(held)]:  # the same session, or a prefix cache hit
+            self._truncate(shared_length(self._entries, [*held[1:], tokens[position]]))
+        else:
+            self._start, held = position, []
+            self._truncate(0)
+        if len(held) + len(hidden) > MTP_WINDOW_TOKENS:
+            dropped = len(held) + len(hidden) - MTP_WINDOW_TOKENS // 2
+            self._hidden[: len(held) - dropped] = self._hidden[dropped : len(held)]
+            self._start, held = self._start + dropped, held[dropped:]
+            self._truncate(0)
+        self._tokens = [*held, *tokens[position:]]
+        self._hidden[len(held) : len(self._tokens)] = hidden
+        # Later tokens of this step may be rejected draft tokens.
+        if len(held) - len(self._entries) >= MTP_CHUNK_TOKENS:
+            with self._restarting_on_error():
+                self._extend(self._tokens, len(held))
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        known, last = list(tokens), len(tokens) - 2 - self._start
+        if not len(self._entries) <= last < len(self._tokens):
+            return []
+        with self._restarting_on_error():
+            self._extend(tokens[self._start :], last)
+            hidden = self._hidden[last : last + 1]
+            for position in range(last, last + most):
+                logits, hidden = self._context.predict(position, known[-1], hidden)
+                if position == last:
+                    self._entries.append(known[-1])
+                (sample,) = sample_rows(logits, [sampling(known)], self._vocab_size)
+                if sample.token_id in stops:
+                    break
+                known.append(sample.token_id)
+            self._context.truncate(len(self._entries))
+        return known[len(tokens) :]
+
+    def _extend(self, tokens: Sequence[int], end: int) -> None:
+        """Extend the KV cache to `end` entries. `tokens` begin with the first held one."""
+        first = len(self._entries)
+        self._context.extend(first, tokens[first + 1 : end + 1], self._hidden[first:end])
+        self._entries += tokens[first + 1 : end + 1]
+
+    def _truncate(self, entries: int) -> None:
+        if len(self._entries) > entries:
+            self._context.truncate(entries)
+            del self._entries[entries:]
+
+    @contextmanager
+    def _restarting_on_error(self) -> Generator[None]:
+        """An error costs only draft tokens. The first stage pauses a head that proposes none."""
+        try:
+            yield
+        except MeshinferError as error:
+            log.log(logging.DEBUG if self._has_failed else logging.WARNING, "the MTP head failed: %s", error)
+            self._context.truncate(0)
+            self._has_failed, self._tokens, self._entries = True, [], []

@@ -1,0 +1,199 @@
+"""The MTP head of a GGUF file: a last stage drafts as llama.cpp does with the whole file, and never changes the text."""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from meshinfer.base.errors import MeshinferError, OutOfMemory
+from meshinfer.engine.cpu_sampling import sample_rows
+from meshinfer.engine.llama import mtp_context, mtp_head
+from meshinfer.engine.llama.cuts import layer_count, legal_cuts
+from meshinfer.engine.llama.graph_cut import drop_nodes
+from meshinfer.engine.llama.library import lc
+from meshinfer.engine.llama.mtp_context import MtpContext
+from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card
+from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.wire.records import Sampling
+from tests import slow_except
+from tests.engine.llama.stage_kit import write_gguf_model, write_predicting_gguf
+from tests.engine.llama.tiny_recipes import MTP, RECIPES, VOCABULARY, WIDTH
+from tests.engine.test_conformance import PROMPT, PROMPTS, SUBJECTS, Model, Pipeline, sessions
+from tests.pipeline.pipeline_kit import GREEDY
+from tests.pipeline.resume_kit import wanted
+
+DRAFTS = 3
+SAMPLED = Sampling(seed=7)
+CASES: dict[str, tuple[str, dict[str, Any]]] = {
+    **{name: (f"{name}+mtp" if f"{name}+mtp" in RECIPES else name, {}) for name in HEAD_TENSORS},
+    "tied": ("qwen35+mtp", {"tied": True}),
+    "shared indexers": ("glm-dsa+5.2", {"keys": MTP}),
+}
+
+
+@pytest.fixture(autouse=True)
+def _always_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DraftLength, "next", lambda *_: DRAFTS)
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Model:
+    return Model(SUBJECTS["llama"], write_predicting_gguf(tmp_path, keys={"full_attention_interval": 2}), 5)
+
+
+def llama_draft_logits(directory: Path, text: Sequence[int]) -> np.ndarray:
+    """The logits of the greedy draft tokens after `text`, from the whole file and with none of the engine's code."""
+    loading = lc.llama_model_default_params()
+    loading.load_mtp = True
+    whole = lc.llama_model_load_from_file(bytes(directory / "model.gguf"), loading)
+    settings, of_head = lc.llama_context_default_params(), lc.llama_context_default_params()
+    for each in (settings, of_head):
+        each.n_ctx, each.n_threads, each.n_threads_batch = 256, 1, 1
+    settings.type_k = settings.type_v = lc.GGML_TYPE_F32
+    settings.flash_attn_type, of_head.ctx_type = lc.LLAMA_FLASH_ATTN_TYPE_DISABLED, lc.LLAMA_CONTEXT_TYPE_MTP
+    trunk, head = (lc.llama_init_from_model(whole, each) for each in (settings, of_head))
+    lc.llama_set_embeddings_nextn(trunk, True, False)
+    lc.llama_set_embeddings_nextn(head, True, True)
+
+    def run(context: Any, tokens: Sequence[int], hidden: np.ndarray | None = None) -> np.ndarray:
+        ids = (ctypes.c_int32 * len(tokens))(*tokens)
+        batch = lc.llama_batch_get_one(ids, len(tokens))
+        if hidden is not None:
+            batch.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+        assert lc.llama_decode(context, batch) == 0
+        return np.ctypeslib.as_array(lc.llama_get_embeddings_nextn(context), (len(tokens), WIDTH)).copy()
+
+    states, logits = run(trunk, text[:-1]), []
+    for token, hidden in zip(text[1:-1], states, strict=False):
+        run(head, [token], hidden)
+    token, hidden = text[-1], states[-1]
+    for _ in range(DRAFTS):
+        hidden = run(head, [token], hidden)
+        logits.append(np.ctypeslib.as_array(lc.llama_get_logits_ith(head, -1), (VOCABULARY,)).copy())
+        token = int(logits[-1].argmax())
+    for context in (head, trunk):
+        lc.llama_free(context)
+    lc.llama_model_free(whole)
+    return np.array(logits)
+
+
+def record_drafts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], np.ndarray]]:
+    """For each draft token from now on: the text before it, and the head's logits."""
+    seen: list[tuple[list[int], np.ndarray]] = []
+
+    def sample(logits: np.ndarray, inputs: Any, vocab_size: int) -> Any:
+        seen.append((list(inputs[0].seen), logits[0]))
+        return sample_rows(logits, inputs, vocab_size)
+
+    monkeypatch.setattr(mtp_head, "sample_rows", sample)
+    return seen
+
+
+@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35", "qwen35moe", "qwen3next", "glm4moe", "tied"]))
+def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    recipe, options = CASES[case]
+    header = read_header(write_gguf_model(recipe, tmp_path, **options) / "model.gguf")
+    model, seen = Model(SUBJECTS["llama"], tmp_path, layer_count(header)), record_drafts(monkeypatch)
+    prompt = PROMPT[:3] if "dsa" in recipe or "32" in recipe else PROMPT  # random indexers have ties in longer texts
+    expected = model.greedy(prompt, 8)
+    for cuts in [(), *((cut,) for cut in legal_cuts(header))]:
+        seen.clear()
+        assert Pipeline(model, cuts, mtp=True).run(wanted(1, prompt, 8, GREEDY)) == [expected]
+        for first in (0, DRAFTS, 2 * DRAFTS):  # after the prompt, and after rejections
+            logits = np.array([each for _, each in seen[first : first + DRAFTS]])
+            reference = llama_draft_logits(tmp_path, seen[first][0])
+            np.testing.assert_allclose(logits, reference, atol=0.02, err_msg=f"{cuts}")
+            assert logits.argmax(1).tolist() == reference.argmax(1).tolist()
+
+
+def test_accepted_draft_tokens_enter_the_cache_of_the_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    model, seen = Model(SUBJECTS["llama"], write_predicting_gguf(tmp_path), 5), record_drafts(monkeypatch)
+    dropped: list[int] = []
+    monkeypatch.setattr(
+        mtp_context, "drop_nodes", lambda graph, mask: (dropped.append(mask.sum()), drop_nodes(graph, mask))
+    )
+    pipeline, prompt = Pipeline(model, (2,), context=256, mtp=True), [3 + index for index in range(150)]
+    assert pipeline.run(wanted(1, prompt, 40, GREEDY)) == [model.greedy(prompt, 40)]
+    assert sum(step.samples for step in pipeline.steps) < 25
+    assert min(dropped) > 10, "only their keys and values are computed"
+    text, logits = seen[5 * DRAFTS]
+    np.testing.assert_allclose(logits, llama_draft_logits(tmp_path, text)[0], atol=1e-3)
+
+
+def test_it_drafts_after_a_failover_a_cache_hit_and_a_resize(model: Model, monkeypatch: pytest.MonkeyPatch):
+    expected, seen = Pipeline(model).run(wanted(1, PROMPT, 30, SAMPLED)), record_drafts(monkeypatch)
+    pipeline = Pipeline(model, mtp=True)
+    for number in (1, 2):
+        assert pipeline.run(wanted(number, PROMPT, 30, SAMPLED)) == expected
+    assert all(pipeline.origin.cached.values())
+    assert [text for text, _ in seen].count([*PROMPT, expected[0][0]]) == 2
+    for number, lost in enumerate((1, 2), 3):
+        seen.clear()
+        pipeline.run(wanted(number, PROMPT, 30, SAMPLED), until=lambda: len(seen) >= 2 * DRAFTS)
+        seen.clear()
+        assert pipeline.fail_over(lost) == expected
+        assert seen
+    pipeline.rebind(context_tokens=256)
+    seen.clear()
+    assert pipeline.run(wanted(5, PROMPT, 30, SAMPLED)) == expected
+    assert seen
+    pipeline.rebind(mtp=False)
+    assert pipeline.stages[-1].mtp is None
+    assert pipeline.run(wanted(7, PROMPT, 30, SAMPLED)) == expected
+
+
+def test_a_stage_with_a_head_serves_several_sessions_at_once(model: Model):
+    assert Pipeline(model, mtp=True).run(*sessions(10)) == [model.greedy(prompt, 10) for prompt in PROMPTS]
+
+
+def test_it_drafts_beyond_its_window(model: Model, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(mtp_head, "MTP_WINDOW_TOKENS", 32)
+    record, pipeline = wanted(1, PROMPT, 80, SAMPLED), Pipeline(model, (), mtp=True)
+    assert pipeline.run(record) == Pipeline(model, ()).run(record)
+    assert sum(step.samples for step in pipeline.steps) <= 40
+
+
+def test_a_stage_with_a_head_takes_part_in_a_shared_prefill(model: Model):
+    pipeline, payloads = Pipeline(model, (), mtp=True), []
+    for stage in (pipeline.stages[0], Pipeline(model, ()).stages[0]):
+        activations: Any = ()
+        for layers in (range(2), range(2, 5)):
+            with closing(stage.prefill_layers(layers, 8)) as sequence:
+                activations = sequence.prefill(PROMPT[:8], activations)
+                payloads.append(sequence.export_block(8, with_state=True))
+    assert payloads[:2] == payloads[2:] != [None, None]
+    assert pipeline.run(wanted(1, PROMPT, 20, GREEDY)) == [model.greedy(PROMPT, 20)]
+    assert sum(step.samples for step in pipeline.steps) < 15
+
+
+@pytest.mark.parametrize(
+    ("method", "error"), [("__init__", OutOfMemory), ("extend", MeshinferError), ("predict", MeshinferError)]
+)
+def test_a_head_that_fails_changes_no_token(model: Model, method: str, error: Any, monkeypatch: pytest.MonkeyPatch):
+    def fail(*_: object) -> None:
+        raise error("on purpose")
+
+    monkeypatch.setattr(MtpContext, method, fail)
+    assert Pipeline(model, (2,), mtp=True).run(wanted(1, PROMPT, 10, GREEDY)) == [model.greedy(PROMPT, 10)]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "keys"),
+    [
+        ("qwen35", {}),
+        ("qwen35", {"nextn_predict_layers": 2}),
+        ("qwen4exp+mtp", {}),
+        ("deepseek2+mtp", {"attention.q_lora_rank": 0}),
+    ],
+)
+def test_a_head_that_llama_cpp_may_abort_on_is_not_offered(recipe: str, keys: dict[str, Any], tmp_path: Path):
+    assert gguf_head_card(read_header(write_gguf_model(recipe, tmp_path, keys=keys) / "model.gguf")) is None
