@@ -21,6 +21,8 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.embedders import embedder_settings, task_by_name
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_mtp import gguf_head_card
 from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
 from meshinfer.models.manifest import has_code
@@ -29,6 +31,7 @@ from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import cancellable
 from meshinfer.planning.model_card import ModelCard, VisionCard
+from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
@@ -45,6 +48,8 @@ def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
         return True
     if info.card.vision is None and _vision_of(store.path(info.card.model_id), info.card):
         return True
+    if _with_gguf_head(store.path(info.card.model_id), info.card) != info.card:
+        return True
     is_misjudged = info.card.embedder is None and task_by_name(info.card.model_type, info.card.model_id)
     if is_misjudged and embedder_settings(store.path(info.card.model_id), info.card.model_id):
         return True
@@ -57,12 +62,23 @@ def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:
     return vision_card(directory, card.layer_count, card.hidden_size, card.vocab_size)
 
 
+def _with_gguf_head(directory: Path, card: ModelCard) -> ModelCard:
+    """`card` with the MTP head of its GGUF file, if it lacks that."""
+    if card.any_head or card.embedder or not card.on_engine(LLAMA_ENGINE) or not (files := stored_gguf(directory)):
+        return card
+    head = gguf_head_card(read_model_header(files, vocabulary=False))
+    engines = (replace(each, mtp=head) if each.engine == LLAMA_ENGINE else each for each in card.engines)
+    return replace(card, engines=tuple(engines))
+
+
 def renew_parts(parts: PartStore) -> None:
-    """Add vision encoders to the cards of `parts`. Each part has the configs and headers that this takes. Blocks."""
+    """Add vision encoders and GGUF heads to the cards of `parts`. Each part has the configs and headers that this takes. Blocks."""
     for part in parts.all():
         try:
             if part.info.card.vision is None and (vision := _vision_of(part.files, part.info.card)):
                 parts.replace_card(part, replace(part.info.card, vision=vision))
+            if (card := _with_gguf_head(part.files, part.info.card)) != part.info.card:
+                parts.replace_card(part, card)
         except (MeshinferError, OSError) as error:
             log.warning("the description of a part of %s cannot be updated: %s", part.info.card.model_id, error)
 
