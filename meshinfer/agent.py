@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import socket
 import sys
 from collections.abc import Callable
@@ -42,6 +43,7 @@ from meshinfer.serving.machine.gpu_nodes import (
 from meshinfer.serving.model_files.files import keep_spare_copies
 from meshinfer.serving.service import Serving
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
+from meshinfer.system.cpu import PREFILL_VARIABLE
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.memory import map_large_blocks
 from meshinfer.system.power import leaving_percent, stay_awake, until_low
@@ -124,6 +126,7 @@ async def run_agent(
     raise_open_files_limit()
     sys.setswitchinterval(SWITCH_SECONDS)
     prefer_low_latency()
+    os.environ[PREFILL_VARIABLE] = settings.prefill_activations
     warnings = RecentWarnings()
     with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:
         setup = await AgentSetup.measure(settings, on_step, further)

@@ -20,6 +20,8 @@ if sys.platform == "win32":
 
 LEAST_PERFORMANCE_CORES = 4
 """With fewer, efficiency cores compute too. Thin laptops have two fast cores beside eight others."""
+PREFILL_VARIABLE = "MESHINFER_ENGINE_PREFILL"
+"""An agent passes its setting `prefill_activations` to its runners and probes in this variable."""
 _SLOW_CAPACITY = 0.7
 """A core with less than this share of the highest capacity is an efficiency core."""
 _DEVICES = Path("/sys/devices")
@@ -46,6 +48,11 @@ def thread_count() -> int:
     usable = usable_cores()
     cores = compute_cores(efficiency_classes()) or psutil.cpu_count(logical=False)
     return min(cores or usable, usable)
+
+
+def prefill_bits() -> int:
+    """The bits to which the CPU kernels round the activations of a prompt."""
+    return 8 if os.environ.get(PREFILL_VARIABLE) == "int8" else 16
 
 
 def efficiency_classes() -> Sequence[int]:

@@ -16,7 +16,7 @@ from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
-from meshinfer.system.cpu import processor_name, usable_cores
+from meshinfer.system.cpu import PREFILL_VARIABLE, processor_name, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
 from meshinfer.system.processes import ChildOutput, last_line, reported_error
@@ -29,7 +29,7 @@ MEASURING_SECONDS = 5.0
 """Measuring time of one probe, for all kinds together. Raising it gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
 """Time limit for a probe's process to start, wait for an idle machine and measure: 7 to 12 s, several times that under load."""
-ENGINE_REVISION = 6
+ENGINE_REVISION = 7
 """Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again."""
 ENGINE_VARIABLES = (
     "MESHINFER_KERNELS",
@@ -38,6 +38,7 @@ ENGINE_VARIABLES = (
     "OPENBLAS_NUM_THREADS",
     "MESHINFER_GPU_PATH",
     DEVICE_VARIABLE,
+    PREFILL_VARIABLE,
 )
 """Environment variables that change what the engine computes with."""
 

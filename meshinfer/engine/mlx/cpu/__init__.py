@@ -9,7 +9,7 @@ MLX's function of the same name.
 |---|---|
 | `vectors.h` | vector types, number formats, `exp` |
 | `blocks.h` | the quantised types of GGUF files |
-| `rounded.h` | inputs as 16-bit integers, and each processor's instructions for their products |
+| `rounded.h` | inputs as integers of 16 or 8 bits, and each processor's instructions for their products |
 | `packed.h`, `block_inputs.h`, `integer_panels.h` | products with quantised weights: two for decode steps, one for prompts |
 | `linear.h`, `attention.h`, `elementwise.h`, `activations.h`, `recurrent.h` | the arithmetic, without MLX |
 | `threads.h` | the thread pool |

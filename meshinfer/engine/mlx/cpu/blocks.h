@@ -120,11 +120,12 @@ inline Words moved_bits(const char* at, int a, int b, int to) {
 // ---- the types ---------------------------------------------------------------------------------------------------
 // A weight is scales[i] * (byte - ZERO), or scales[i] * byte + least[i] if ZERO is 0. A block has SCALES of them, each for as
 // many weights. integers(group, part): L words of the bytes of 32 weights. With AVX-512, two_groups(g) has those of g and g + 1.
+// The bytes are below 2^WIDTH.
 
 // A scale, in some types the smallest value, in some types fifth bits, then the integers.
 template <int BITS, int ZERO_, bool IS_LOOKED_UP = false>
 struct SmallBlock {
-  static constexpr int WEIGHTS = 32, SCALES = 1, ZERO = ZERO_;
+  static constexpr int WEIGHTS = 32, SCALES = 1, ZERO = ZERO_, WIDTH = IS_LOOKED_UP ? 8 : BITS;
   static constexpr int HIGH = ZERO ? 2 : 4, LOW = HIGH + (BITS == 5 ? 4 : 0), BYTES = LOW + (BITS == 8 ? 32 : 16);
   const char* at;
   float scales[1], least[1];
@@ -151,7 +152,7 @@ struct SmallBlock {
 
 // The scale is a power of two, whose exponent has 8 bits.
 struct MXFP4 {
-  static constexpr int WEIGHTS = 32, SCALES = 1, ZERO = 12, BYTES = 17;
+  static constexpr int WEIGHTS = 32, SCALES = 1, ZERO = 12, WIDTH = 5, BYTES = 17;
   const char* at;
   float scales[1];
   explicit MXFP4(const char* block) : at(block) {
@@ -168,7 +169,7 @@ struct MXFP4 {
 // Q4_K and Q5_K: scales and smallest values have 6 bits each.
 template <int BITS>
 struct LargeBlock {
-  static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 0, HIGH = 16, LOW = HIGH + (BITS == 5 ? 32 : 0), BYTES = LOW + 128;
+  static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 0, WIDTH = BITS, HIGH = 16, LOW = HIGH + (BITS == 5 ? 32 : 0), BYTES = LOW + 128;
   const char* at;
   float scales[8], least[8];
   explicit LargeBlock(const char* block) : at(block) {
@@ -193,7 +194,7 @@ struct LargeBlock {
 };
 
 struct Q2K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 0, BYTES = 84;
+  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 0, WIDTH = 2, BYTES = 84;
   const char* at;
   float scales[16], least[16];
   explicit Q2K(const char* block) : at(block) {
@@ -210,7 +211,7 @@ struct Q2K {
 };
 
 struct Q3K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 4, BYTES = 110;
+  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 4, WIDTH = 3, BYTES = 110;
   const char* at;
   float scales[16];
   explicit Q3K(const char* block) : at(block) {
@@ -233,7 +234,7 @@ struct Q3K {
 };
 
 struct Q6K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 32, BYTES = 210;
+  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 32, WIDTH = 6, BYTES = 210;
   const char* at;
   float scales[16];
   explicit Q6K(const char* block) : at(block) {
@@ -254,7 +255,7 @@ struct Q6K {
 };
 
 struct IQ4XS {
-  static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 128, BYTES = 136;
+  static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 128, WIDTH = 8, BYTES = 136;
   const char* at;
   float scales[8];
   explicit IQ4XS(const char* block) : at(block) {

@@ -52,7 +52,7 @@ X86_LEVELS = {
     "x86-64-v3": _V3,
     "x86-64-v2": frozenset({"sse4_2", "ssse3", "popcnt", "cx16"}),
 }
-"""Levels of the x86-64 psABI. VNNI multiplies 16-bit integers and adds them up in one instruction."""
+"""Levels of the x86-64 psABI. VNNI multiplies integers and adds them up in one instruction."""
 ARM_LEVELS = {
     "armv8.2-a-i8mm": _DOT_PRODUCTS | {"i8mm"},
     "armv8.2-a-dotprod": _DOT_PRODUCTS,

@@ -20,7 +20,7 @@ def main() -> None:
     """Exit code 0: the library computes what it should."""
     library = ctypes.CDLL(sys.argv[1], mode=ctypes.RTLD_GLOBAL)
     library.meshinfer_use_threads(2)
-    wrong = [name for name, error in _errors().items() if not error < TOLERANCE]
+    wrong = [name for name, error in _errors(library).items() if not error < TOLERANCE]
     if wrong:
         sys.stderr.write(f"wrong results of {', '.join(wrong)}")
     sys.stdout.flush()
@@ -28,7 +28,7 @@ def main() -> None:
     os._exit(1 if wrong else 0)  # MLX's threads may abort an orderly exit
 
 
-def _errors() -> dict[str, float]:
+def _errors(library: ctypes.CDLL) -> dict[str, float]:
     """The largest difference of each operation from the same in elementary steps."""
     import mlx.core as mx  # noqa: PLC0415 - the library comes first
 
@@ -64,6 +64,12 @@ def _errors() -> dict[str, float]:
             plain = inputs @ to_float32(kind, blocks).T
             ours = mx.quantized_matmul(inputs, blocks, scales=blocks, mode=kind)
             compare(kind, ours / mx.abs(plain).max(), plain / mx.abs(plain).max())
+    x = mx.sign(mx.random.normal((40, 192)))  # 8 bits hold these exactly
+    packed = mx.quantize(mx.random.normal((75, 192)), group_size=64, bits=4)
+    plain = x @ mx.dequantize(*packed, group_size=64, bits=4).T
+    library.meshinfer_use_prefill_bits(8)
+    compare("prefill in 8 bits", mx.quantized_matmul(x, *packed, group_size=64, bits=4), plain)
+    library.meshinfer_use_prefill_bits(16)
     q, k, v = (mx.random.normal((1, heads, 37, 64)) for heads in (4, 2, 2))
     scores = (q[:, :, :, None] * mx.repeat(k, 2, axis=1)[:, :, None]).sum(axis=-1) * 0.125
     attended = (mx.softmax(scores, axis=-1)[..., None] * mx.repeat(v, 2, axis=1)[:, :, None]).sum(axis=-2)

@@ -3,6 +3,9 @@
 // Inputs are rounded to 16 bits, as in decode steps: SSE, AVX2, VNNI and Arm's dot products then multiply twice as many numbers
 // at once as in float32, and i8mm four times as many. A panel has the weights of some rows as words of two integers, or of four
 // bytes. For each scale, a sum of products becomes float32.
+//
+// INPUT_BITS = 8 halves the multiplications again. Its weights are bytes around zero, so that a sum for one scale fits the halves
+// of `add_fours`: 127 times 16 weights of up to 16, or 8 of up to 32, or 32 of up to 8.
 #pragma once
 #include "rounded.h"
 #include "threads.h"
@@ -10,11 +13,17 @@
 
 namespace kernels {
 
+template <int INPUT_BITS>
 class IntegerPanels {
  public:
   static constexpr int ROWS = 2 * W;
 
+  // Than float32, or than 16 bits. Only such weights can be multiplied.
   static bool are_faster(const Weights& w) {
+    if constexpr (IS_NARROW && SUMS_IN_HALVES) {
+      if (w.blocks == Blocks::none) return w.bits == 4;
+      return with_type(w.blocks, []<class Type>(Type*) { return Type::WIDTH < 8; });
+    }
 #if defined(__x86_64__) || defined(__ARM_FEATURE_DOTPROD)
     return w.blocks != Blocks::none || w.bits == 4 || w.bits == 8;
 #else  // plain NEON multiplies as many float32 at once
@@ -27,8 +36,8 @@ class IntegerPanels {
     count_ = count, from_ = from, to_ = to;
     const int tiles = tile_count_ = (count + INPUTS - 1) / INPUTS;  // for DEPTH columns
     tiles_.resize((size_t)tiles * ((to - from + DEPTH - 1) / DEPTH));
-    const auto round = w.bits == 4 ? w.group < 64 ? Tile::round<8, 32> : Tile::round<8, 64>
-                                   : w.group < 64 ? Tile::round<4, 32> : Tile::round<4, 64>;
+    const auto round = w.bits == 4 ? w.group < 64 ? Tile::template round<8, 32> : Tile::template round<8, 64>
+                                   : w.group < 64 ? Tile::template round<4, 32> : Tile::template round<4, 64>;
     Threads::shared().run(tiles, [&](int t) {
       for (int first = first_input(t), i = 0; first + i < first_input(t + 1); ++i)
         for (int k = from; k < to; k += DEPTH)
@@ -52,6 +61,7 @@ class IntegerPanels {
       const int depth = std::min(to_ - from, DEPTH);
       const bool is_last = from + depth == to_;
       kind.unpack(w, row, from, depth, *panel);
+      if constexpr (IS_NARROW && INPUT_OFFSET) cancel_offset(*panel, depth, kind.group);
       fetch_groups(w, row + ROWS, from);
       for (int t = 0, m = 0; t < tile_count_; ++t, ++tile) {
         const int count = first_input(t + 1) - m;
@@ -66,6 +76,7 @@ class IntegerPanels {
   }
 
  private:
+  static constexpr bool IS_NARROW = INPUT_BITS == 8;
   static constexpr int REGISTERS = ROWS / W;  // for the sums of one input
   // The sums of INPUTS leave a few registers for weights and inputs. A panel and a tile of DEPTH columns fill 22 KiB of the
   // first-level cache.
@@ -103,27 +114,29 @@ class IntegerPanels {
     int rows_, lines_;
   };
 
-  static constexpr int IN_WORD = IN_BYTES ? 4 : 2;  // columns
+  using Weight = std::conditional_t<IS_NARROW, uint8_t, Element>;
+  static constexpr int IN_WORD = 4 / sizeof(Weight);  // columns
 
   struct Panel {
     alignas(64) uint32_t words[DEPTH / IN_WORD][ROWS];
     float scales[DEPTH / 16][ROWS], least[DEPTH / 16][ROWS];
+    Ints starts[DEPTH / 16][REGISTERS];  // of the sums of `add_fours`
   };
 
   // Some inputs, as the words of a panel are split. They are rounded with one scale for 32 or 64 columns.
   struct Tile {
-    int32_t words[INPUTS][DEPTH / 2];
+    int32_t words[INPUTS][DEPTH * INPUT_BITS / 32];
     float scales[INPUTS][DEPTH / 32], sums[INPUTS][DEPTH / 32], half_sums[INPUTS][DEPTH / 16];  // `half_sums`: of 16 columns
 
     // PER: weights in a word.
     template <int PER, int GROUP>
     static void round(Tile& to, int i, const float* inputs, int depth) {
       for (int g = 0; g < depth / GROUP; ++g) {
-        RoundedInputs<PER, GROUP> rounded(inputs + g * GROUP);
+        RoundedInputs<PER, GROUP, INPUT_BITS> rounded(inputs + g * GROUP);
 #if defined(__ARM_FEATURE_MATMUL_INT8)  // eight high bytes, then eight low ones
-        for (int k = 0; k < GROUP / 2; k += 4) std::swap(rounded.words[k + 1], rounded.words[k + 2]);
+        for (int k = 0; !IS_NARROW && k < GROUP / 2; k += 4) std::swap(rounded.words[k + 1], rounded.words[k + 2]);
 #endif
-        std::memcpy(to.words[i] + g * GROUP / 2, rounded.words, 2 * GROUP);
+        std::memcpy(to.words[i] + g * std::size(rounded.words), rounded.words, sizeof rounded.words);
         std::memcpy(to.half_sums[i] + g * GROUP / 16, rounded.sums, GROUP / 4);
         to.scales[i][g] = rounded.scale, to.sums[i][g] = 0;
         for (int k = 0; k < GROUP / 16; ++k) to.sums[i][g] += rounded.sums[k];
@@ -166,6 +179,7 @@ class IntegerPanels {
   // Rows that the matrix does not have repeat its last one.
   template <class Type>
   static void unpack_blocks(const Weights& w, int row, int from, int depth, Panel& to) {
+    constexpr int OFFSET = IS_NARROW && !Type::ZERO && Type::WIDTH == 5 ? 16 : 0;
     const char* const values = w.values + row * w.pitch + (int64_t)from / Type::WEIGHTS * Type::BYTES;
     for (int first = 0; first < ROWS; first += L)
       for (int k = 0; k < depth; k += Type::WEIGHTS) {
@@ -179,9 +193,29 @@ class IntegerPanels {
           for (int part = 0; part < PARTS; ++part) {
             LaneWords q[L];
             for (int r = 0; r < L; ++r) q[r] = blocks[r].integers(g, part);
-            split<8, Type::ZERO>(q, first, to.words + (k + 32 * g + 4 * L * part) / IN_WORD);
+            split<8, Type::ZERO + OFFSET>(q, first, to.words + (k + 32 * g + 4 * L * part) / IN_WORD);
           }
       }
+    if constexpr (OFFSET) raise_least(to, depth / 32, OFFSET);
+  }
+
+  // `offset` was subtracted from the integers.
+  static void raise_least(Panel& panel, int groups, float offset) {
+    for (int g = 0; g < groups; ++g)
+      for (int r = 0; r < ROWS; ++r) panel.least[g][r] += offset * panel.scales[g][r];
+  }
+
+  // Each sum starts at minus what INPUT_OFFSET adds to it.
+  static void cancel_offset(Panel& panel, int depth, int group) {
+#if defined(__x86_64__)
+    for (int g = 0; g < depth / group; ++g)
+      for (int part = 0; part < REGISTERS; ++part) {
+        Ints sum{};
+        for (int k = g * group / 4; k < (g + 1) * group / 4; ++k)
+          sum = add_fours(sum, (Ints)(Words{} + 0x01010101u * INPUT_OFFSET), load<Ints>(panel.words[k] + part * W));
+        panel.starts[g][part] = negated_fours(sum);
+      }
+#endif
   }
 
   // to[i][first + r] = of_row(r)[i] for COUNT numbers of L rows.
@@ -199,7 +233,7 @@ class IntegerPanels {
   template <int BITS, bool IS_FP4 = false>
   static void unpack_packed(const Weights& w, int row, int from, int depth, Panel& to) {
     constexpr int COLUMNS = 32 * W / BITS;  // in a register
-    constexpr int OFFSET = IS_FP4 ? MXFP4::ZERO : BITS == 8 ? BYTE_OFFSET : 0;
+    constexpr int OFFSET = IS_FP4 ? MXFP4::ZERO : IS_NARROW ? 1 << (BITS - 1) : BITS == 8 ? BYTE_OFFSET : 0;
     const int last = w.rows - row - 1;
     const char* const values = w.values + row * w.pitch + (int64_t)from * BITS / 8;
     const char* const end = w.values + w.rows * w.pitch;
@@ -219,9 +253,7 @@ class IntegerPanels {
     if constexpr (IS_FP4) return gather_groups<Format::fp4_scale>(w, w.scales, row, from, depth, to.scales);
     const auto gather = w.format == Format::f32 ? gather_groups<Format::f32> : w.format == Format::f16 ? gather_groups<Format::f16> : gather_groups<Format::bf16>;
     gather(w, w.scales, row, from, depth, to.scales), gather(w, w.biases, row, from, depth, to.least);
-    if constexpr (OFFSET)
-      for (int g = 0; g < depth / std::min(w.group, 64); ++g)
-        for (int r = 0; r < ROWS; ++r) to.least[g][r] += OFFSET * to.scales[g][r];
+    if constexpr (OFFSET) raise_least(to, depth / std::min(w.group, 64), OFFSET);
   }
 
   // The scales or biases of a panel: one for each group, or for 64 columns of a larger one.
@@ -255,14 +287,15 @@ class IntegerPanels {
   // COUNT words from each of COUNT rows, from the `first` on, become words of a panel.
   template <int BITS, int ZERO, bool IS_FP4 = false, class V, int COUNT>
   __attribute__((always_inline)) static void split(V (&q)[COUNT], int first, uint32_t (*to)[ROWS]) {
-    using Elements = VectorOf<Element, IN_WORD * COUNT>::type;
+    using Elements = VectorOf<Weight, IN_WORD * COUNT>::type;
+    constexpr uint32_t MASK = ((1 << BITS) - 1) * (IN_WORD == 4 ? 0x01010101u : 0x00010001u);
     constexpr int EACH = 32 / IN_WORD / BITS;  // words of the panel that one of `q` gives
     transpose(q);
     uint32_t* at = to[0] + first;
     asm("" : "+r"(at));  // else GCC keeps the address of each word on the stack
     const auto word = [&](int i) __attribute__((always_inline)) {
-      if constexpr (IS_FP4) return (V)((Elements)fp4_values(q[i / EACH], i % EACH) - (Element)ZERO);
-      else return (V)(((Elements)q[i / EACH] >> (Element)(i % EACH * BITS) & (Element)((1 << BITS) - 1)) - (Element)ZERO);
+      if constexpr (IS_FP4) return (V)((Elements)fp4_values<Weight>(q[i / EACH], i % EACH) - (Weight)ZERO);
+      else return (V)((Elements)(q[i / EACH] >> i % EACH * BITS & MASK) - (Weight)ZERO);
     };
 #pragma GCC unroll 32
     for (int i = 0; i < COUNT * EACH; i += 2) {
@@ -286,21 +319,28 @@ class IntegerPanels {
   template <int GROUP, int M>
   __attribute__((always_inline)) static void add_up(const Tile& x, const Panel& panel, int g, Ints (&sum)[M][REGISTERS]) {
 #if defined(__ARM_FEATURE_DOTPROD)
-    Ints halves[M][REGISTERS][2] = {};
+    constexpr int PAIRS = IS_NARROW ? (M + 1) / 2 : M;  // two inputs, or the high and the low bytes of one
+    Ints halves[PAIRS][REGISTERS][2] = {};
 #pragma GCC unroll 1  // else GCC loads so far ahead that it keeps sums in memory
     for (int64_t i = 0, k = (int64_t)g * (GROUP / 4); i < GROUP / 8; ++i, k += 2) {
       int8x16_t weights[REGISTERS][2];
       for (int part = 0; part < REGISTERS; ++part)
         for (int j = 0; j < 2; ++j) weights[part][j] = load<int8x16_t>(panel.words[k + j] + part * W);
 #pragma GCC unroll 6
-      for (int m = 0; m < M; ++m) {
-        const auto eight = load<int8x16_t>(x.words[m] + 2 * k);
-        for (int part = 0; part < REGISTERS; ++part) add_eight(halves[m][part], weights[part], eight);
+      for (int p = 0; p < PAIRS; ++p) {
+        const auto eight = (int8x16_t)(IS_NARROW ? vcombine_s32(vld1_s32(x.words[2 * p] + k), vld1_s32(x.words[2 * p + 1] + k))
+                                                 : vld1q_s32(x.words[p] + 2 * k));
+        for (int part = 0; part < REGISTERS; ++part) add_eight(halves[p][part], weights[part], eight);
       }
     }
     for (int m = 0; m < M; ++m)
-      for (int part = 0; part < REGISTERS; ++part) sum[m][part] = joined(halves[m][part]);
+      for (int part = 0; part < REGISTERS; ++part)
+        if constexpr (IS_NARROW) sum[m][part] = one_of(halves[m / 2][part], m % 2);
+        else sum[m][part] = (one_of(halves[m][part], 0) << 8) + one_of(halves[m][part], 1);
 #else
+#if defined(__x86_64__)
+    if constexpr (IS_NARROW) return add_up_fours<GROUP>(x, panel, g, sum);
+#endif
 #pragma GCC unroll 4  // 3 % faster
     for (int64_t i = 0, k = (int64_t)g * (GROUP / 2); i < GROUP / 2; ++i, ++k) {
       // Long prompts exceed the second-level cache. Their tiles are almost full.
@@ -319,19 +359,43 @@ class IntegerPanels {
 #endif
   }
 
-  // `add_eight` adds the products of eight columns of four rows with the high and the low bytes of one input.
-  // `joined` gives 256 * high + low for each row.
-#if defined(__ARM_FEATURE_MATMUL_INT8)  // each of the sums has high and low of two rows
+  // `add_eight` adds the products of eight columns of four rows with a pair of inputs.
+  // `one_of` gives the four sums of the first or the second input.
+#if defined(__ARM_FEATURE_MATMUL_INT8)  // each of the sums has both inputs with two rows
   static void add_eight(Ints (&sums)[2], const int8x16_t (&weights)[2], int8x16_t x) {
     for (int j = 0; j < 2; ++j) sums[j] = vmmlaq_s32(sums[j], weights[j], x);
   }
-  static Ints joined(const Ints (&sums)[2]) { return (vuzp1q_s32(sums[0], sums[1]) << 8) + vuzp2q_s32(sums[0], sums[1]); }
+  static Ints one_of(const Ints (&sums)[2], int i) { return i ? vuzp2q_s32(sums[0], sums[1]) : vuzp1q_s32(sums[0], sums[1]); }
 #elif defined(__ARM_FEATURE_DOTPROD)
   static void add_eight(Ints (&sums)[2], const int8x16_t (&weights)[2], int8x16_t x) {
-    sums[0] = vdotq_laneq_s32(vdotq_laneq_s32(sums[0], weights[0], x, 0), weights[1], x, 2);
-    sums[1] = vdotq_laneq_s32(vdotq_laneq_s32(sums[1], weights[0], x, 1), weights[1], x, 3);
+    constexpr int NEXT = IS_NARROW ? 1 : 2, OTHER = 3 - NEXT;  // lanes: the next four columns, and the second input
+    sums[0] = vdotq_laneq_s32(vdotq_laneq_s32(sums[0], weights[0], x, 0), weights[1], x, NEXT);
+    sums[1] = vdotq_laneq_s32(vdotq_laneq_s32(sums[1], weights[0], x, OTHER), weights[1], x, 3);
   }
-  static Ints joined(const Ints (&sums)[2]) { return (sums[0] << 8) + sums[1]; }
+  static Ints one_of(const Ints (&sums)[2], int i) { return sums[i]; }
+#elif defined(__x86_64__)
+  template <int GROUP, int M>
+  __attribute__((always_inline)) static void add_up_fours(const Tile& x, const Panel& panel, int g, Ints (&sum)[M][REGISTERS]) {
+    for (int m = 0; m < M; ++m)
+      for (int part = 0; part < REGISTERS; ++part) sum[m][part] = panel.starts[g][part];
+#pragma GCC unroll 16
+    for (int64_t i = 0, k = (int64_t)g * (GROUP / 4); i < GROUP / 4; ++i, ++k) {
+      if constexpr (M > 2 * INPUTS / 3) __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 4)), 0, 2);
+      Ints weights[REGISTERS];
+      for (int part = 0; part < REGISTERS; ++part) weights[part] = load<Ints>(panel.words[k] + part * W);
+#pragma GCC unroll 12
+      for (int m = 0; m < M; ++m) {
+        Ints four = x.words[m][k] - Ints{};
+        KEEP_IN_REGISTER(four);
+        for (int part = 0; part < REGISTERS; ++part) {
+          sum[m][part] = add_fours(sum[m][part], four, weights[part]);
+          KEEP_IN_REGISTER(sum[m][part]);  // else GCC multiplies first and adds later, through the stack
+        }
+      }
+    }
+    for (int m = 0; m < M; ++m)
+      for (int part = 0; part < REGISTERS; ++part) sum[m][part] = total_of_fours(sum[m][part]);
+  }
 #endif
 
   // total[m] = sum over `depth` columns of the m-th input times the panel, for M inputs.

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library, built_library
 from meshinfer.models.formats.extras import LLAMA, installed_extras
-from meshinfer.system.cpu import thread_count
+from meshinfer.system.cpu import prefill_bits, thread_count
 from meshinfer.system.host import has_unified_memory, is_linux, system_name
 
 _OFF = ("off", "none", "0")
@@ -50,7 +50,9 @@ def use_kernels(*, build: bool = False) -> KernelStatus:
         if path is None:
             return _slow("the CPU kernels are not built yet; `meshinfer up` builds them")
         threads = thread_count()
-        ctypes.CDLL(str(path), mode=ctypes.RTLD_GLOBAL).meshinfer_use_threads(threads)
+        library = ctypes.CDLL(str(path), mode=ctypes.RTLD_GLOBAL)
+        library.meshinfer_use_threads(threads)
+        library.meshinfer_use_prefill_bits(prefill_bits())
     except CannotBuild as error:
         return _slow(str(error))
     except OSError as error:

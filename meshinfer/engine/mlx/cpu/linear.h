@@ -26,7 +26,7 @@ class FewInputs {
   // For more inputs, it is faster to unpack the weights into panels.
   static bool suits(const Weights& w, int count) {
     if (!w.bits && w.blocks == Blocks::none) return count <= 24;  // plain numbers need no unpacking
-    if (!IntegerPanels::are_faster(w)) return count <= MOST;
+    if (!IntegerPanels<16>::are_faster(w)) return count <= MOST;
     return count <= (W == 16 ? 8 : w.bits == 4 ? 6 : 4);
   }
 
@@ -332,6 +332,10 @@ class ManyInputs {
   // Columns that are packed at once: 8 MiB for 512 inputs. All columns of a wide model's MLP would take 28 MiB or more.
   static constexpr int AT_ONCE = 16 * DEPTH;
 
+  // Whether the inputs of the next products are rounded to 8 bits. All their matrices must be `faster_in_8_bits`.
+  bool is_narrow = false;
+  static bool faster_in_8_bits(const Weights& w) { return IntegerPanels<8>::are_faster(w); }
+
   // Prepares one part of the columns after the other, and calls `multiply_all`, which multiplies all panels.
   template <class Function>
   void each_part(const Weights& w, const float* const* x, int count, const Function& multiply_all) {
@@ -344,7 +348,8 @@ class ManyInputs {
   // Columns [from, to) of `count` rows of inputs. `from` is a multiple of DEPTH.
   void prepare(const Weights& w, const float* const* x, int count, int from, int to) {
     count_ = count, from_ = from, to_ = to;
-    if (IntegerPanels::are_faster(w)) integers_.prepare(w, x, count, from, to);
+    if (is_narrow) bytes_.prepare(w, x, count, from, to);
+    else if (IntegerPanels<16>::are_faster(w)) integers_.prepare(w, x, count, from, to);
     else pack_units(x, count, from, to, units_);
   }
 
@@ -352,8 +357,9 @@ class ManyInputs {
   // before `from` have given is in `out` already.
   void multiply(const Weights& w, int panel, float* out, int64_t stride) const {
     const int row = panel * N, rows = std::min(N, w.rows - row);
-    static_assert(IntegerPanels::ROWS == N);
-    if (IntegerPanels::are_faster(w)) return integers_.multiply(w, row, out, stride);
+    static_assert(IntegerPanels<16>::ROWS == N);
+    if (is_narrow) return bytes_.multiply(w, row, out, stride);
+    if (IntegerPanels<16>::are_faster(w)) return integers_.multiply(w, row, out, stride);
     alignas(64) static thread_local float unpacked[DEPTH * N];
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);
@@ -366,7 +372,8 @@ class ManyInputs {
  private:
   int count_ = 0, from_ = 0, to_ = 0;
   std::vector<float> units_;
-  IntegerPanels integers_;
+  IntegerPanels<16> integers_;
+  IntegerPanels<8> bytes_;
 };
 
 }  // namespace kernels

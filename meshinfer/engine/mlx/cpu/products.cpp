@@ -20,9 +20,15 @@ struct Product {
   float* out;
 };
 
+std::atomic<bool> has_narrow_prompts{false};
+// A step with fewer rows is a batch of decoding sessions or a speculative step. Its inputs always keep 16 bits.
+constexpr int PROMPT_ROWS = 32;
+constexpr int USUAL_EXPERTS = 8;  // for each token
+
 // Kept by the thread that evaluates graphs, for its next product.
-ManyInputs& many_inputs() {
+ManyInputs& many_inputs(bool may_be_narrow) {
   static thread_local ManyInputs kept;
+  kept.is_narrow = may_be_narrow && has_narrow_prompts;
   return kept;
 }
 
@@ -30,8 +36,8 @@ ManyInputs& many_inputs() {
 // arithmetic takes most of the time. With more inputs, single panels balance the threads better.
 int panels_in_share(int panels, int inputs) { return inputs > 64 ? 1 : std::max(1, panels / (8 * Threads::shared().count())); }
 
-// All matrices have the same columns, bits and group, or all have blocks.
-void multiply(const std::vector<Product>& products, const std::vector<const float*>& x) {
+// All matrices have the same columns, bits and group, or all have blocks. An expert gets only some of a prompt's rows.
+void multiply(const std::vector<Product>& products, const std::vector<const float*>& x, bool is_of_prompt = false) {
   auto& threads = Threads::shared();
   const int count = (int)x.size();
   const bool is_few = FewInputs::suits(products[0].weights, count);
@@ -65,7 +71,8 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
     else threads.run((int)shares.size(), run);
     return;
   }
-  ManyInputs& in = many_inputs();
+  const auto gains = [](const Product& each) { return ManyInputs::faster_in_8_bits(each.weights); };
+  ManyInputs& in = many_inputs((is_of_prompt || count >= PROMPT_ROWS) && std::all_of(products.begin(), products.end(), gains));
   in.each_part(products[0].weights, x.data(), count, [&] {
     threads.run((int)shares.size(), [&](int i) {
       const auto& [product, from, to] = shares[i];
@@ -83,7 +90,7 @@ void multiply_gated(Gate times, const Weights& gate, const Weights& up, const st
     return times(out, right.data(), out, (int64_t)right.size());
   }
   // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
-  ManyInputs& in = many_inputs();
+  ManyInputs& in = many_inputs(count >= PROMPT_ROWS && ManyInputs::faster_in_8_bits(gate) && ManyInputs::faster_in_8_bits(up));
   in.prepare(gate, x.data(), count, 0, gate.columns);
   const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
   Threads::shared().run((panels + step - 1) / step, [&](int share) {
@@ -295,6 +302,7 @@ array experts(const array& x, const array& which, int rows, int bits, int group,
       std::vector<int> order(pairs);  // expert after expert: its weights are read once for all that chose it
       std::iota(order.begin(), order.end(), 0);
       std::stable_sort(order.begin(), order.end(), [&](int a, int b) { return to[a] < to[b]; });
+      const bool is_prompt = pairs * each >= PROMPT_ROWS * USUAL_EXPERTS;
       for (int i = 0, next; i < pairs; i = next) {
         std::vector<const float*> mine;
         for (next = i; next < pairs && to[order[next]] == to[order[i]]; ++next)
@@ -304,11 +312,11 @@ array experts(const array& x, const array& which, int rows, int bits, int group,
         w.values += expert * rows * w.pitch;
         if (bits) w.scales += scales, w.biases += scales;
         if (order[next - 1] - order[i] == next - 1 - i) {  // their results are neighbours, as those of sorted tokens
-          multiply(std::vector<Product>{{w, out + (int64_t)order[i] * each * rows}}, mine);
+          multiply(std::vector<Product>{{w, out + (int64_t)order[i] * each * rows}}, mine, is_prompt);
           continue;
         }
         joined.resize(mine.size() * rows);
-        multiply(std::vector<Product>{{w, joined.data()}}, mine);
+        multiply(std::vector<Product>{{w, joined.data()}}, mine, is_prompt);
         for (int k = i; k < next; ++k)
           std::copy_n(joined.data() + (int64_t)(k - i) * each * rows, (int64_t)each * rows, out + (int64_t)order[k] * each * rows);
       }
@@ -451,3 +459,6 @@ array gather_mm(array a, array b, std::optional<array> lhs, std::optional<array>
 }
 
 }  // namespace mlx::core
+
+// The bits to which a prompt's activations are rounded, 16 or 8: for Python, by ctypes.
+extern "C" void meshinfer_use_prefill_bits(int bits) { has_narrow_prompts = bits == 8; }

@@ -1,7 +1,9 @@
-// Inputs that are rounded to 16 bits, and their products with integer weights.
+// Inputs that are rounded to 16 or 8 bits, and their products with integer weights.
 //
 // x86 and plain NEON multiply pairs of 16-bit integers. Arm's dot products and i8mm multiply signed bytes, so an input is
 // 256 * high + low there, and each weight is multiplied with both bytes. That keeps the accuracy of 16 bits.
+//
+// With 8 bits, x86 multiplies unsigned inputs with signed weights, so INPUT_OFFSET is added to each input.
 #pragma once
 #include <type_traits>
 
@@ -60,16 +62,53 @@ inline Ints add_pairs(Ints sum, WidePairs a, WidePairs b) {
 }
 #endif
 
-// COUNT inputs as integers of 16 bits with a scale. This changes a result by some 1e-5 of its size. (llama.cpp has 8 bits.)
-// PER / 2 words belong to a word of PER weights, in the order in which that is unpacked:
+#if defined(__x86_64__)
+constexpr int INPUT_OFFSET = 128;
+#if defined(__AVX512VNNI__) || defined(__AVXVNNI__)
+constexpr bool SUMS_IN_HALVES = false;
+#else
+constexpr bool SUMS_IN_HALVES = true;
+#endif
+
+// Adds the products of four inputs with four weights to each lane. With SUMS_IN_HALVES, each half of a lane gets two of them.
+// The halves wrap around, so only their final values must fit 16 bits.
+inline Ints add_fours(Ints sum, Ints inputs, Ints weights) {
+#if defined(__AVX512VNNI__)
+  return (Ints)_mm512_dpbusd_epi32((__m512i)sum, (__m512i)inputs, (__m512i)weights);
+#elif defined(__AVXVNNI__)
+  return (Ints)_mm256_dpbusd_avx_epi32((__m256i)sum, (__m256i)inputs, (__m256i)weights);
+#else
+  using Bytes = VectorOf<char, 4 * W>::type;
+  using Shorts = VectorOf<uint16_t, 2 * W>::type;
+#if defined(__AVX512F__)
+  const auto pairs = _mm512_maddubs_epi16((__m512i)inputs, (__m512i)weights);
+#elif defined(__AVX2__)
+  const auto pairs = __builtin_ia32_pmaddubsw256((Bytes)inputs, (Bytes)weights);
+#else
+  const auto pairs = __builtin_ia32_pmaddubsw128((Bytes)inputs, (Bytes)weights);
+#endif
+  return (Ints)((Shorts)sum + (Shorts)pairs);
+#endif
+}
+
+// The sums of `add_fours`, negated, and as one integer in each lane.
+inline Ints negated_fours(Ints sum) { return SUMS_IN_HALVES ? (Ints)-(VectorOf<uint16_t, 2 * W>::type)sum : -sum; }
+inline Ints total_of_fours(Ints sum) { return SUMS_IN_HALVES ? add_pairs((WidePairs)sum, WidePairs{} + 1) : sum; }
+#else
+constexpr int INPUT_OFFSET = 0;
+constexpr bool SUMS_IN_HALVES = false;
+#endif
+
+// COUNT inputs as integers with a scale. 16 bits change a result by some 1e-5 of its size, and 8 bits by 5e-3.
+// These words belong to a word of PER weights, in the order in which that is unpacked:
 //
-//            pairs                         bytes
-//   PER = 4  (0 2) (1 3)                   high (0 1 2 3), low (0 1 2 3)
-//   PER = 8  (0 4) (1 5) (2 6) (3 7)       high (0 2 4 6), low (0 2 4 6), high (1 3 5 7), low (1 3 5 7)
-template <int PER, int COUNT>
+//            pairs                     high and low bytes                                            8 bits
+//   PER = 4  (0 2) (1 3)               high (0 1 2 3), low (0 1 2 3)                                 (0 1 2 3)
+//   PER = 8  (0 4) (1 5) (2 6) (3 7)   high (0 2 4 6), low (0 2 4 6), high (1 3 5 7), low (1 3 5 7)  (0 2 4 6) (1 3 5 7)
+template <int PER, int COUNT, int BITS = 16>
 struct RoundedInputs {
-  static constexpr int MOST = IN_BYTES ? 256 * 127 + 127 : 32767;
-  int32_t words[COUNT / 2];
+  static constexpr int MOST = BITS == 8 ? 127 : IN_BYTES ? 256 * 127 + 127 : 32767;
+  int32_t words[COUNT * BITS / 32];
   float scale;    // not a number if one of the inputs is none
   float sums[4];  // of 16 inputs each
 
@@ -95,7 +134,7 @@ struct RoundedInputs {
     std::memcpy(sums, &all_sums, sizeof sums);
     for (int i = 0; i < COUNT; i += 8) {
       const FourInts eight = in_order(load<FourInts>(levels + i), load<FourInts>(levels + i + 4));
-      std::memcpy(words + i / 2, &eight, sizeof eight);
+      std::memcpy(words + i * BITS / 32, &eight, BITS);
     }
   }
 
@@ -104,8 +143,12 @@ struct RoundedInputs {
 
   // The words of eight inputs, which are the lower halves of the lanes of `a` and `b`.
   static FourInts in_order(FourInts a, FourInts b) {
+    using Bytes = VectorOf<uint8_t, 16>::type;
+    if constexpr (BITS == 8) {
+      const Bytes order = PER == 8 ? Bytes{0, 8, 16, 24, 4, 12, 20, 28} : Bytes{0, 4, 8, 12, 16, 20, 24, 28};
+      return (FourInts)(__builtin_shuffle((Bytes)a, (Bytes)b, order) ^ (uint8_t)INPUT_OFFSET);
+    }
     if constexpr (IN_BYTES) {
-      using Bytes = VectorOf<uint8_t, 16>::type;
       const Bytes order = PER == 8 ? Bytes{1, 9, 17, 25, 0, 8, 16, 24, 5, 13, 21, 29, 4, 12, 20, 28}
                                    : Bytes{1, 5, 9, 13, 0, 4, 8, 12, 17, 21, 25, 29, 16, 20, 24, 28};
       // A low byte of 128 or more counts as negative, so the high byte is one more.
@@ -117,11 +160,11 @@ struct RoundedInputs {
   }
 };
 
-// MXFP4_VALUES of the p-th four bits of each `Element` in `words`.
-template <class V>
+// MXFP4_VALUES of the p-th four bits of each E in `words`.
+template <class E = Element, class V>
 __attribute__((always_inline)) inline V fp4_values(V words, int p) {
   const V both = looked_up(MXFP4_VALUES, words >> p % 2 * 4 & 0x0f0f0f0f);
-  if constexpr (IN_BYTES) return both;
+  if constexpr (sizeof(E) == 1) return both;
   return p < 2 ? both & 0x00ff00ff : (V)((typename VectorOf<uint16_t, sizeof(V) / 2>::type)both >> 8);
 }
 

@@ -102,7 +102,7 @@ struct Stored {
       scales = numbers(groups, scale), biases = numbers(groups, bias);
       values.assign(rows * weights.pitch, 0);
       for (size_t i = 0; i < meant.size(); ++i) {
-        const uint32_t q = random_bits() & ((1u << bits) - 1);
+        const uint32_t q = (i < 2 * group ? 0u - (i < group) : random_bits()) & ((1u << bits) - 1);  // the extremes first
         for (int b = 0; b < bits; ++b) values[(i * bits + b) / 8] |= (char)((q >> b & 1) << (i * bits + b) % 8);
         const double fp4[] = {0, 0.5, 1, 1.5, 2, 3, 4, 6};
         meant[i] = weights.is_fp4() ? (q & 8 ? -1 : 1) * fp4[q & 7] * scale[i / group] : q * scale[i / group] + bias[i / group];
@@ -133,6 +133,36 @@ struct Stored {
   }
 };
 
+// With 8 bits, the inputs are integers that rounding leaves as they are. `is_extreme` gives all of them the largest
+// size, at which a sum could overflow.
+static std::vector<float> narrow_inputs(size_t count, bool is_extreme) {
+  std::vector<float> x(count);
+  for (size_t i = 0; i < count; ++i) x[i] = is_extreme || i % 32 == 7 ? -127 : (int)(random_bits() % 255) - 127;
+  return x;
+}
+
+template <class Weight>
+static void test_many(const std::string& name, const Weights& w, const std::vector<Weight>& meant, const std::vector<float>& x,
+                      bool is_narrow) {
+  std::vector<const float*> inputs;
+  for (size_t at = 0; at < x.size(); at += w.columns) inputs.push_back(&x[at]);
+  std::vector<float> out(inputs.size() * w.rows);
+  ManyInputs many;
+  many.is_narrow = is_narrow;
+  for (int from = 0; from < w.columns; from += DEPTH) {
+    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + DEPTH));
+    for (int panel = 0; panel * N < w.rows; ++panel) many.multiply(w, panel, &out[panel * N], w.rows);
+  }
+  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, IntegerPanels<16>::are_faster(w));
+}
+
+template <class Weight>
+static void test_many(const std::string& name, const Weights& w, const std::vector<Weight>& meant, const std::vector<float>& x) {
+  test_many(name, w, meant, x, false);
+  if (ManyInputs::faster_in_8_bits(w))
+    for (bool is_extreme : {false, true}) test_many(name, w, meant, narrow_inputs(x.size(), is_extreme), true);
+}
+
 static void test_products(int every) {
   int tried = 0;
   for (int bits : {0, 3, 4, 5, 8})
@@ -157,12 +187,7 @@ static void test_products(int every) {
               few.multiply(w.weights, 0, rows, out.data(), rows);
               expected.compare("few: " + name, out, bits == 4 || bits == 8);
             }
-            ManyInputs many;
-            for (int from = 0; from < columns; from += DEPTH) {
-              many.prepare(w.weights, inputs.data(), count, from, std::min(columns, from + DEPTH));
-              for (int panel = 0; panel * N < rows; ++panel) many.multiply(w.weights, panel, &out[panel * N], rows);
-            }
-            expected.compare("many: " + name, out, IntegerPanels::are_faster(w.weights));
+            test_many(name, w.weights, w.meant, x);
           }
 }
 
@@ -190,12 +215,7 @@ static void test_blocks(const char* path) {
       few.prepare(w, inputs.data(), count);
       few.multiply(w, 0, rows, out.data(), rows);
       expected.compare("few: " + name, out, true);
-      ManyInputs many;
-      for (int from = 0; from < columns; from += DEPTH) {
-        many.prepare(w, inputs.data(), count, from, std::min(columns, from + DEPTH));
-        for (int panel = 0; panel * N < rows; ++panel) many.multiply(w, panel, &out[panel * N], rows);
-      }
-      expected.compare("many: " + name, out, IntegerPanels::are_faster(w));
+      test_many(name, w, meant, x);
     }
   }
   if (!file || !std::feof(file)) std::printf("%s cannot be read\n", path), ++wrong;
