@@ -1,6 +1,6 @@
 """Both engines over HTTP, compared with `llama-bench`: on one node, and on three against three RPC servers.
 
-    python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--shapes dense moe hybrid]
+    python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--tokens 256] [--shapes dense moe hybrid] [--sides llama mlx]
 
 All take the same GGUF file, with random Q4_K_M weights, and have the same number of threads in each process. They alternate
 in each round. `llama-bench` neither samples nor makes text; our time to the first token includes both. An idle machine is assumed.
@@ -14,87 +14,117 @@ import json
 import os
 import subprocess
 from collections.abc import Sequence
-from pathlib import Path
+from typing import NamedTuple
 
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
 from scripts.bench.rivals import rpc_servers
 from scripts.bench.tables import header, row, spread
 
-PROMPT_TOKENS, ANSWER_TOKENS, STAGES = 128, 48, 3
-PATIENCE_SECONDS = 300.0
-PAIRS = (
-    ("meshinfer, llama.cpp engine", "llama", 1, "`llama-bench`", "1"),
-    ("meshinfer, MLX engine", "mlx", 1, "`llama-bench --repack 0`", "0"),
-    ("meshinfer, llama.cpp engine, three nodes", "llama", STAGES, "three RPC servers", "1"),
-)
-"""Our row, its engine and its nodes; then the row that alternates with it, and its value of `--repack`."""
+ANSWER_TOKENS, STAGES = 48, 3
+PATIENCE_SECONDS = 600.0
 MLX_SHAPES = ("dense", "moe")
 """Those whose GGUF files the MLX engine reads."""
 Rates = tuple[float, float]
 """Tokens per second of prefill and decode."""
 
 
+class Side(NamedTuple):
+    """One of our rows, and the row of llama.cpp that alternates with it."""
+
+    title: str
+    engine: str
+    nodes: slice
+    rival: str = ""
+    options: tuple[str, ...] = ()
+
+
+SIDES = {
+    "llama": Side("meshinfer, llama.cpp engine", "llama", slice(1), "`llama-bench --repack 0`", ("--repack", "0")),
+    "mlx": Side("meshinfer, MLX engine", "mlx", slice(1), "`llama-bench`"),
+    "int8": Side("the same with int8 prefill", "mlx", slice(1, 2)),
+    "split": Side("meshinfer, llama.cpp engine, three nodes", "llama", slice(STAGES), "three RPC servers"),
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shapes", nargs="+", default=list(SHAPES), choices=SHAPES)
+    parser.add_argument("--sides", nargs="+", default=list(SIDES), choices=SIDES)
+    parser.add_argument("--tokens", type=int, default=256)
     parser.add_argument("--threads", default="2")
     parser.add_argument("--rounds", type=int, default=3)
     given = parser.parse_args()
     os.environ["MESHINFER_THREADS"] = given.threads
-    programs = assets.llama_cpp("llama-bench", "ggml-rpc-server")
-    files = {shape: shaped_gguf(shape) for shape in given.shapes}
-    for shape, file in files.items():
-        pull(str(file), ModelStore(assets.STORE), lambda _: None, f"bench/{shape}")
-    agents.CONCURRENCY = 1
-    header(
-        f"random weights, {given.threads} threads",
-        "",
-        f"prefill of {PROMPT_TOKENS} tokens, tokens/s",
-        "decode, tokens/s",
-    )
-    with agent_group(OneMachine, assets.STORE, STAGES, 5 * GIB) as group:
-        for shape, file in files.items():
-            bench = [str(programs / "llama-bench"), "-m", str(file), "-t", given.threads]
-            measured = compare(group, shape, bench, programs, given.threads, given.rounds)
-            for index, (name, runs) in enumerate(measured.items()):
-                row("" if index else SHAPES[shape].title, name, *map(spread, zip(*runs, strict=True)))
+    assets.llama_cpp("llama-bench", "ggml-rpc-server")
+    for shape in given.shapes:
+        pull(str(shaped_gguf(shape)), ModelStore(assets.STORE), lambda _: None, f"bench/{shape}")
+    agents.CONCURRENCY, agents.CONTEXT_TOKENS = 1, given.tokens + 256
+    prefill = f"prefill of {given.tokens:,} tokens, tokens/s"
+    header(f"random weights, {given.threads} threads", "", prefill, "decode, tokens/s", "predicted")
+    with agent_group(OneMachine, assets.STORE, 0, 5 * GIB) as group:
+        for index in range(max(SIDES[each].nodes.stop for each in given.sides)):
+            activations = "int8" if index == SIDES["int8"].nodes.start else "int16"
+            group.options = ("--set", "standby=false", "--set", f"prefill_activations={activations}")
+            group.start(f"n{index}")
+            group.wait_for_probes()
+        group.wait_settled()
+        for shape in given.shapes:
+            rows = [each for side in given.sides for each in compare(group, shape, SIDES[side], given)]
+            for index, cells in enumerate(rows):
+                row("" if index else SHAPES[shape].title, *cells)
 
 
-def compare(
-    group: AgentGroup[OneMachine], shape: str, bench: Sequence[str], programs: Path, threads: str, rounds: int
-) -> dict[str, list[Rates]]:
-    """One model has one instance, so each placement alternates with `llama-bench`, and the pairs follow each other."""
-    model, measured = ModelId(f"bench/{shape}"), dict[str, list[Rates]]()
-    for ours, engine, count, theirs, repack in PAIRS:
-        takes_part = engine != "mlx" or shape in MLX_SHAPES
-        if takes_part:
-            group.engines = (engine,)
-            group.place(group.node_ids()[:count], model)
-            answer(group, model, 8, 4)
-        with rpc_servers(programs, count, threads) if count > 1 else contextlib.nullcontext([]) as options:
-            for _ in range(rounds):
-                measured.setdefault(theirs, []).append(llama_bench([*bench, "--repack", repack, *options]))
-                if takes_part:
-                    measured.setdefault(ours, []).append(answer(group, model, PROMPT_TOKENS, ANSWER_TOKENS))
-    return measured
+def compare(group: AgentGroup[OneMachine], shape: str, side: Side, given: argparse.Namespace) -> list[tuple[str, ...]]:
+    """One model has one instance, so each placement alternates with its rival, and the sides follow each other."""
+    model, nodes, ours, theirs = ModelId(f"bench/{shape}"), group.node_ids()[side.nodes], list[Rates](), list[Rates]()
+    programs, takes_part, expected = assets.llama_cpp(), side.engine != "mlx" or shape in MLX_SHAPES, ""
+    if takes_part:
+        group.free()
+        expected = predicted(group, model, side.engine, nodes[0], given.tokens) if len(nodes) == 1 else ""
+        group.engines = (side.engine,)
+        group.add(nodes, model)
+        answer(group, model, 8, 4)
+    bench = [str(programs / "llama-bench"), "-m", str(shaped_gguf(shape)), "-t", given.threads, *side.options]
+    with rpc_servers(programs, len(nodes), given.threads) if len(nodes) > 1 else contextlib.nullcontext([]) as servers:
+        for _ in range(given.rounds):
+            if side.rival:
+                theirs.append(llama_bench([*bench, *servers], given.tokens))
+            if takes_part:
+                ours.append(answer(group, model, given.tokens, ANSWER_TOKENS))
+    rows = (side.rival, theirs, ""), (side.title, ours, expected)
+    return [(title, *map(spread, zip(*runs, strict=True)), more) for title, runs, more in rows if runs]
 
 
-def llama_bench(command: Sequence[str]) -> Rates:
+def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_id: NodeId, tokens: int) -> str:
+    """Prefill and decode, as `meshinfer plan` would show them before the model is loaded."""
+    sizes = {
+        "context": agents.CONTEXT_TOKENS,
+        "concurrency": 1,
+        "prompt_tokens": tokens,
+        "output_tokens": ANSWER_TOKENS,
+    }
+    plans = get(group.agents["n0"], "/instance/previews", model_id=model, engine=engine, nodes=node_id, **sizes)
+    times = plans["previews"][0]["prediction"]
+    return f"{tokens / times['ttft_seconds']:.0f} / {times['tokens_per_second_alone']:.0f}"
+
+
+def llama_bench(command: Sequence[str], tokens: int) -> Rates:
     """Decode runs behind a prompt of the same length as ours."""
 
     def rate(prompt_tokens: int, output_tokens: int, depth: int) -> float:
         sizes = ["-p", str(prompt_tokens), "-n", str(output_tokens), "-d", str(depth), "-r", "1", "-o", "json"]
+        sizes += ["--no-warmup"] * (prompt_tokens > 1024)  # it would run the whole prompt twice
         return json.loads(subprocess.run([*command, *sizes], capture_output=True, check=True).stdout)[0]["avg_ts"]
 
-    return rate(PROMPT_TOKENS, 0, 0), rate(0, ANSWER_TOKENS - 1, PROMPT_TOKENS)
+    return rate(tokens, 0, 0), rate(0, ANSWER_TOKENS - 1, tokens)
 
 
 def answer(group: AgentGroup[OneMachine], model: ModelId, prompt_tokens: int, output_tokens: int) -> Rates:
