@@ -487,6 +487,8 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
 
         measure = partial(speed.measure, device_id=device)
     wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
+    if device == CPU_DEVICE:
+        _tune_threads()
     began = time.monotonic()
     with watching_others() as shares:
         measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
@@ -496,6 +498,17 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
     disk_rate = mapped_read_rate(disk) if disk else 0.0
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, disk_rate)).decode()
+
+
+def _tune_threads() -> None:
+    """A disturbed result is dropped. The speed probe that follows is then disturbed too, and is repeated with this."""
+    from meshinfer.engine.llama import tuning  # noqa: PLC0415 - needs the extra
+
+    if tuning.are_threads_due():
+        with watching_others() as shares:
+            counts = tuning.measure_threads()
+        if not probe_loads(shares, usable_cores())[0]:
+            tuning.remember_threads(counts)
 
 
 if __name__ == "__main__":

@@ -36,18 +36,29 @@ def usable_cores() -> int:
     return cores if share is None else max(1, min(cores, int(share)))
 
 
-def thread_count() -> int:
-    """MESHINFER_THREADS, or as many as there are `compute_cores` that this process may use.
-
-    OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
-    """
+def chosen_threads() -> int:
+    """MESHINFER_THREADS, or OPENBLAS_NUM_THREADS, its name in the first release. 0 if neither is set."""
     for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
         value = os.environ.get(name, "")
         if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
             return int(value)
+    return 0
+
+
+def thread_count() -> int:
+    """`chosen_threads`, or as many as there are `compute_cores` that this process may use."""
+    if chosen := chosen_threads():
+        return chosen
     usable = usable_cores()
     cores = compute_cores(efficiency_classes()) or psutil.cpu_count(logical=False)
     return min(cores or usable, usable)
+
+
+def possible_thread_counts() -> list[int]:
+    """`thread_count`, then the others that may be faster: half of it, all physical cores, and all logical ones."""
+    usual, usable = thread_count(), usable_cores()
+    others = () if chosen_threads() else (usual // 2, psutil.cpu_count(logical=False) or 0, usable)
+    return list(dict.fromkeys((usual, *(min(each, usable) for each in others if each))))
 
 
 def prefill_bits() -> int:

@@ -27,9 +27,10 @@ from meshinfer.engine.llama.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.state_format import State, logged_memories
 from meshinfer.engine.llama.threads import DecodeThreads
+from meshinfer.engine.llama.tuning import thread_counts
 from meshinfer.planning.llama_memory import llama_kv_format
 from meshinfer.system.c_runtime import set_variables
-from meshinfer.system.cpu import thread_count, waited_seconds
+from meshinfer.system.cpu import waited_seconds
 from meshinfer.topology.kv_format import KvFormat
 
 MOST_SEQUENCES = 255
@@ -134,7 +135,7 @@ class Context:
 
     @contextmanager
     def _step(self, tokens: int) -> Generator[None]:
-        threads, began = _threads(), time.monotonic()
+        threads, began = step_threads(), time.monotonic()
         if (count := threads.begin_step(tokens)) != self.thread_count:
             lc.llama_set_n_threads(self._pointer, count, count)
             self.thread_count = count
@@ -193,9 +194,10 @@ class Context:
 
 
 @cache
-def _threads() -> DecodeThreads:
-    """A stage and its draft model share the cores."""
-    return DecodeThreads(thread_count(), waited_seconds)
+def step_threads() -> DecodeThreads:
+    """A stage, its draft model and its MTP head share the cores."""
+    counts = thread_counts()
+    return DecodeThreads(counts.decode, waited_seconds, counts.prefill)
 
 
 def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
@@ -208,7 +210,7 @@ def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     parameters.n_ctx, parameters.n_seq_max = size.cells, size.sequences + size.has_spare_id
     parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
     parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)
-    parameters.n_threads = parameters.n_threads_batch = thread_count()
+    parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size
     parameters.kv_unified, parameters.swa_full, parameters.no_perf = True, False, True
     parameters.type_k = parameters.type_v = _TYPES[kv_format]
     if kv_format == "f32":  # flash attention would convert the whole pool to 16 bits in each step

@@ -185,8 +185,8 @@ def _card(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
         intermediate_size=max(_inner_width(groups[index], layer) for index, layer in enumerate(layers)),
         attention_heads=max(number(header, "attention.head_count", index) for index in range(count)),
         every_stage=_bytes(groups[EVERY]),
-        weight_kind=_kind(tensor for index in range(count) for tensor in groups[index]),
-        head_kind=_kind([head]),
+        weight_kind=main_kind(tensor for index in range(count) for tensor in groups[index]),
+        head_kind=main_kind([head]),
         head_flops_per_token=2 * prod(head.shape),
         embedding_row=_per(_bytes([embedding]), embedding.shape[0]),
         revision=CARD_REVISION,
@@ -265,7 +265,7 @@ def _per(whole: TensorBytes, parts: int) -> TensorBytes:
     return TensorBytes(*(size // max(1, parts) for size in astuple(whole)))
 
 
-def _kind(tensors: Iterable[GgufTensor]) -> str:
+def main_kind(tensors: Iterable[GgufTensor]) -> str:
     """Format of most bytes of `tensors`."""
     totals = Counter[str]()
     for tensor in tensors:

@@ -101,12 +101,8 @@ class LlamaEngine(Engine):
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> Embedder:
         from meshinfer.engine.llama.embedder import LlamaEmbedder
-        from meshinfer.engine.llama.layer_range import load_range
 
-        seat, directory = load.placement.seats[load.seat_index], Path(load.model_path)
-        return LlamaEmbedder(
-            load_range(directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending)
-        )
+        return LlamaEmbedder(_load_layers(load, progress, files_pending))
 
     def rebind(self, load: LoadSeat) -> None:
         if self._stage is not None:
@@ -129,18 +125,33 @@ class LlamaEngine(Engine):
             raise OutOfMemory(f"this node ran out of memory: {error}", do="close other programs") from error
 
 
+def _load_layers(
+    load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool], *, mtp: bool = False
+) -> LayerRange:
+    from meshinfer.engine.llama.layer_range import load_range
+    from meshinfer.engine.llama.tuning import repacks
+
+    seat, directory = load.placement.seats[load.seat_index], Path(load.model_path)
+    return load_range(
+        directory,
+        seat.start,
+        seat.end,
+        seat.offload,
+        progress=progress,
+        files_pending=files_pending,
+        mtp=mtp,
+        repacks=repacks,
+    )
+
+
 def _load_stage(
     load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool], *, mtp: bool = False
 ) -> LlamaStage:
     """The head comes with the layers, so that both use one LM head. An error frees their weights."""
-    from meshinfer.engine.llama.layer_range import load_range
     from meshinfer.engine.llama.mtp_head import LlamaMtpHead
     from meshinfer.engine.llama.stage import LlamaStage
 
-    seat, directory = load.placement.seats[load.seat_index], Path(load.model_path)
-    layers = load_range(
-        directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending, mtp=mtp
-    )
+    layers = _load_layers(load, progress, files_pending, mtp=mtp)
     with ExitStack() as on_error:
         on_error.callback(layers.close)
         head = LlamaMtpHead(layers) if layers.slice.has_mtp else None

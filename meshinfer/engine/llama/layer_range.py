@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
+from meshinfer.engine.llama.describe import main_kind
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
 from meshinfer.engine.llama.ggml import copy_of_floats, memory_at, new_context
 from meshinfer.engine.llama.graph_check import check_slice
@@ -151,10 +152,12 @@ def load_range(
     progress: Callable[[int, int, int], None] = lambda _loaded, _total, _next: None,
     files_pending: Callable[[], bool] = lambda: False,
     mtp: bool = False,
+    repacks: Callable[[str], bool] = lambda _kind: True,
 ) -> LayerRange:
     """Load layers `[start, end)` of the model or part in `directory`. `progress` and `files_pending` are as in `Engine.load`.
 
-    With `mtp`, the last layers come with the model's MTP head, if it has one.
+    With `mtp`, the last layers come with the model's MTP head, if it has one. Without a GPU, `repacks` decides from the model's kind
+    of weights whether llama.cpp repacks them.
 
     Raises:
         BadInput: it is no GGUF model, or cannot be cut there.
@@ -182,6 +185,8 @@ def load_range(
 
     parameters = model_parameters(offload, layers.lead_in + end - start, after=layers.further_layers)
     parameters.load_mtp = layers.has_mtp
+    if not offload.gpus:
+        parameters.use_extra_bufts = repacks(main_kind(header.tensors.values()))
     with ExitStack() as resources, logged_lines():
         resources.callback(lambda: parameters)  # the model keeps pointers to its arrays
         embedding = np.empty(layers.embedding.size_bytes if layers.embedding else 1, np.uint8)
@@ -234,7 +239,6 @@ def _watched(parameters: Any, report: Callable[[float], None] = lambda _: None) 
 def _load_file(file: Path, parameters: Any) -> int | None:
     # Mapped weights would count as free memory, and those that are repacked would be resident twice. N-gram tables stay mapped.
     parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_ON
-    # Repacking stays on. With AVX2 it slows long Q4_K batches, but wins at 9 rows (speculative decoding), and up to 2x for Q4_0.
     return lc.llama_model_load_from_file(str(file).encode(), parameters)
 
 

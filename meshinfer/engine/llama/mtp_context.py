@@ -11,14 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.engine.llama import ggml
-from meshinfer.engine.llama.context import logged_buffer_bytes
+from meshinfer.engine.llama.context import logged_buffer_bytes, step_threads
 from meshinfer.engine.llama.ggml import GgmlTensor
 from meshinfer.engine.llama.graph_cut import Graph, GraphHook, drop_nodes
 from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
 from meshinfer.planning.llama_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS
-from meshinfer.system.cpu import thread_count
 
 _NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))
 
@@ -36,7 +35,7 @@ class MtpContext:
         parameters.n_ctx = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS  # with room for draft tokens
         parameters.n_batch = parameters.n_ubatch = MTP_CHUNK_TOKENS
         parameters.n_seq_max = parameters.n_outputs_max = 1
-        parameters.n_threads = parameters.n_threads_batch = thread_count()
+        parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size
         with ExitStack() as resources, logged_lines() as lines:
             self._hook = GraphHook(_end_at_cache, resources)
             self._hook.install(parameters)

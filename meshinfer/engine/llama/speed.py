@@ -14,13 +14,11 @@ a seat. Overheads, attention and recurrences do not depend on the weights' forma
 
 from __future__ import annotations
 
-import ctypes
 import time
-from collections.abc import Callable, Generator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 
@@ -28,16 +26,13 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.units import MIB
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import SampleInput
-from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
-from meshinfer.engine.llama.library import failure, lc
 from meshinfer.engine.llama.random_model import NARROW_WIDTH, Q8_0, TYPES, RandomModel, recurrent, transformer
+from meshinfer.engine.llama.random_steps import BATCH_ROWS, CHUNK_TOKENS, CONTEXT_TOKENS, RandomSteps, random_steps
+from meshinfer.engine.llama.tuning import repacks, thread_counts
 from meshinfer.engine.repeat import Times, repeat
-from meshinfer.models.formats.gguf import stored_gguf_names
 from meshinfer.planning.cost import many_rows_seconds
-from meshinfer.system.cpu import cpu_timer, thread_count, waited_seconds
-from meshinfer.system.files import temporary_directory
+from meshinfer.system.cpu import cpu_timer, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
@@ -45,10 +40,7 @@ from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
 WORKING_SET_BYTES, GPU_WORKING_SET_BYTES = 64 * MIB, 256 * MIB
 """Weights that a decode step reads: more than the device's caches hold. Raising them makes each run and its temporary file larger."""
 MOST_LAYERS = 64
-CHUNK_TOKENS, SHORT_CHUNK_TOKENS = 256, 32
-BATCH_ROWS = 4
-"""Sessions of the step that gives the row rate. llama.cpp's repacked weights take four rows at once."""
-CONTEXT_TOKENS = 4096
+SHORT_CHUNK_TOKENS = 32
 ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)
 LARGEST_HIDDEN, LARGEST_GPU_HIDDEN = 2048, 4096
 """Wider layers are scaled down to this. They are as fast per byte, and would take too long."""
@@ -103,55 +95,12 @@ def measure(
     ), None
 
 
-class _Steps:
-    """A context of a random model. Each step starts from the same KV cache."""
-
-    def __init__(self, layers: LayerRange, cells: int, callback: Any = None) -> None:
-        parameters = lc.llama_context_default_params()
-        parameters.n_ctx, parameters.n_seq_max, parameters.n_ubatch = cells, BATCH_ROWS, CHUNK_TOKENS
-        parameters.n_threads = parameters.n_threads_batch = thread_count()
-        parameters.kv_unified = True
-        if callback is not None:
-            parameters.cb_eval = callback
-        self.layers, self.context = layers, RangeContext(layers, parameters)
-        self._memory = lc.llama_get_memory(self.context.context)
-        self._length = 0
-
-    def close(self) -> None:
-        self.context.close()
-
-    def run(self, tokens: int = 1, rows: int = 1) -> None:
-        """All tokens get logits, or the last layer would skip them."""
-        self.append(tokens, rows)
-        for row in range(rows):
-            lc.llama_memory_seq_rm(self._memory, row, self._length, -1)
-
-    def append(self, tokens: int, rows: int) -> None:
-        self.context.run(range(rows), [self._length] * rows, np.ones((rows, tokens), np.int32), logits="all")
-
-    def fill(self) -> None:
-        """Give the sequence `CONTEXT_TOKENS` tokens, from a context that stops each graph at its first node, which saves seconds."""
-        stop = lc.ggml_backend_sched_eval_callback(_stops_graph)
-        with closing(_Steps(self.layers, lc.llama_n_ctx(self.context.context), stop)) as other:
-            other.append(CONTEXT_TOKENS, 1)
-            state = (ctypes.c_uint8 * lc.llama_state_seq_get_size(other.context.context, 0))()
-            lc.llama_state_seq_get_data(other.context.context, state, len(state), 0)
-        if not lc.llama_state_seq_set_data(self.context.context, state, len(state), 0):
-            raise failure("llama.cpp cannot restore a KV cache")
-        self._length = CONTEXT_TOKENS
-
-
-def _stops_graph(_node: int, is_question: bool, _user_data: object) -> bool:
-    """Asks to see each node, and then declines to go on."""
-    return is_question
-
-
 class _Probe:
     """Measures one device."""
 
     def __init__(self, device_id: str) -> None:
         self._device_id, self._is_cpu = device_id, device_id == CPU_DEVICE
-        helpers = thread_count() - 1 if self._is_cpu else 0
+        helpers = max(thread_counts()) - 1 if self._is_cpu else 0
         # The CPU time of a single thread does not depend on other programs.
         self._timer = cpu_timer() if self._is_cpu and not helpers else time.perf_counter
         self._waited: Callable[[], float] = lambda: waited_seconds() / helpers if helpers else 0.0
@@ -257,17 +206,8 @@ class _Probe:
         )
         return model.state_elements, max(0.0, step), max(0.0, chunk) / tokens
 
-    @contextmanager
-    def _loaded(self, model: RandomModel, cells: int = 2 * CHUNK_TOKENS) -> Generator[_Steps]:
-        layers = model.layers + bool(model.attention)
-        offload = Offload(() if self._is_cpu else (DeviceLayers(self._device_id, layers),))
-        with temporary_directory("meshinfer-speed-") as directory:
-            model.write(directory.joinpath(*stored_gguf_names(1)))
-            with (
-                closing(load_range(directory, 0, layers, offload)) as loaded,
-                closing(_Steps(loaded, cells)) as steps,
-            ):
-                yield steps
+    def _loaded(self, model: RandomModel, cells: int = 2 * CHUNK_TOKENS) -> AbstractContextManager[RandomSteps]:
+        return random_steps(model, cells, self._device_id, thread_counts(), repacks)
 
     def _repeat(self, run: Callable[[], object], seconds: float) -> Times:
         run()  # the first one touches new memory, and a GPU compiles its kernels

@@ -8,6 +8,7 @@ tried again after a back-off. Prefill has long operations, and keeps all threads
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 DECODE_TOKENS = 32
 """The largest step that counts as a decode step."""
@@ -19,11 +20,20 @@ _BACK_OFF_SECONDS = (2.0, 30.0)
 """The first and the longest. A try that fails slows at least one step."""
 
 
+class ThreadCounts(NamedTuple):
+    """On an idle machine. Decode is limited by the memory, and may gain nothing from the last cores."""
+
+    prefill: int
+    decode: int
+
+
 class DecodeThreads:
     """Decides from the time that this process's threads have waited for a core, which `waited_seconds` returns."""
 
-    def __init__(self, most: int, waited_seconds: Callable[[], float]) -> None:
+    def __init__(self, most: int, waited_seconds: Callable[[], float], prefill: int = 0) -> None:
         self.most = self._count = most
+        self._prefill = prefill or most
+        self.pool_size = max(most, prefill)
         self._waited_seconds = waited_seconds
         self._waited_before: float | None = None
         self._computed_seconds = 0.0
@@ -34,7 +44,7 @@ class DecodeThreads:
         """The number of threads for a step with that many tokens."""
         if tokens > DECODE_TOKENS or self.most == 1:
             self._waited_before = None
-            return self.most
+            return self._prefill if tokens > DECODE_TOKENS else 1
         if self._waited_before is None:
             self._waited_before, self._computed_seconds = self._waited_seconds(), 0.0
         return self._count

@@ -1,0 +1,87 @@
+"""Loads a random model as a seat would, and runs steps that can be repeated for timing."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
+from typing import Any
+
+import numpy as np
+
+from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
+from meshinfer.engine.llama.library import failure, lc
+from meshinfer.engine.llama.random_model import RandomModel
+from meshinfer.engine.llama.threads import ThreadCounts
+from meshinfer.models.formats.gguf import stored_gguf_names
+from meshinfer.system.files import temporary_directory
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import DeviceLayers, Offload
+
+CHUNK_TOKENS = 256
+BATCH_ROWS = 4
+"""Sessions of the step that gives the row rate. llama.cpp's repacked weights take four rows at once."""
+CONTEXT_TOKENS = 4096
+
+
+class RandomSteps:
+    """A context of a random model. Each step starts from the same KV cache."""
+
+    def __init__(self, layers: LayerRange, cells: int, threads: ThreadCounts, callback: Any = None) -> None:
+        parameters = lc.llama_context_default_params()
+        parameters.n_ctx, parameters.n_seq_max, parameters.n_ubatch = cells, BATCH_ROWS, CHUNK_TOKENS
+        parameters.n_threads = parameters.n_threads_batch = max(threads)
+        parameters.kv_unified = True
+        if callback is not None:
+            parameters.cb_eval = callback
+        self.layers, self.context = layers, RangeContext(layers, parameters)
+        self._memory = lc.llama_get_memory(self.context.context)
+        self._length = 0
+        self.threads = threads
+        """At most as many as at the start."""
+
+    def close(self) -> None:
+        self.context.close()
+
+    def run(self, tokens: int = 1, rows: int = 1) -> None:
+        """All tokens get logits, or the last layer would skip them."""
+        self.append(tokens, rows)
+        for row in range(rows):
+            lc.llama_memory_seq_rm(self._memory, row, self._length, -1)
+
+    def append(self, tokens: int, rows: int) -> None:
+        count = self.threads.prefill if tokens > 1 else self.threads.decode
+        lc.llama_set_n_threads(self.context.context, count, count)
+        self.context.run(range(rows), [self._length] * rows, np.ones((rows, tokens), np.int32), logits="all")
+
+    def fill(self) -> None:
+        """Give the sequence `CONTEXT_TOKENS` tokens, from a context that stops each graph at its first node, which saves seconds."""
+        stop = lc.ggml_backend_sched_eval_callback(_stops_graph)
+        with closing(RandomSteps(self.layers, lc.llama_n_ctx(self.context.context), self.threads, stop)) as other:
+            other.append(CONTEXT_TOKENS, 1)
+            state = (ctypes.c_uint8 * lc.llama_state_seq_get_size(other.context.context, 0))()
+            lc.llama_state_seq_get_data(other.context.context, state, len(state), 0)
+        if not lc.llama_state_seq_set_data(self.context.context, state, len(state), 0):
+            raise failure("llama.cpp cannot restore a KV cache")
+        self._length = CONTEXT_TOKENS
+
+
+def _stops_graph(_node: int, is_question: bool, _user_data: object) -> bool:
+    """Asks to see each node, and then declines to go on."""
+    return is_question
+
+
+@contextmanager
+def random_steps(
+    model: RandomModel, cells: int, device_id: str, threads: ThreadCounts, repacks: Callable[[str], bool]
+) -> Generator[RandomSteps]:
+    """`model` on one device. `repacks` is as in `load_range`."""
+    layers = model.layers + bool(model.attention)
+    offload = Offload(() if device_id == CPU_DEVICE else (DeviceLayers(device_id, layers),))
+    with temporary_directory("meshinfer-speed-") as directory:
+        model.write(directory.joinpath(*stored_gguf_names(1)))
+        with (
+            closing(load_range(directory, 0, layers, offload, repacks=repacks)) as loaded,
+            closing(RandomSteps(loaded, cells, threads)) as steps,
+        ):
+            yield steps

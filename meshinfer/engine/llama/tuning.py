@@ -1,0 +1,152 @@
+"""Chooses by measurement how llama.cpp computes on this processor, and remembers that in the cache directory.
+
+| choice | why no rule suffices | measured |
+|---|---|---|
+| repacking, for each kind of weights | with AVX2 it speeds Q4_0 up, but keeps Q4_K from a faster prefill kernel | at the first load |
+| threads for prefill and for decode | efficiency cores and SMT help some processors, and slow others | by the speed probe, when idle |
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import digest_hex
+from meshinfer.engine.llama.library import lc
+from meshinfer.engine.llama.random_model import TYPES, transformer
+from meshinfer.engine.llama.random_steps import random_steps
+from meshinfer.engine.llama.threads import ThreadCounts
+from meshinfer.models.formats.extras import LLAMA_VERSION
+from meshinfer.system.cpu import cpu_timer, possible_thread_counts, processor_name, thread_count
+from meshinfer.system.files import cache_directory, write_atomically
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.wire.speed_probe import LayerShape
+
+log = logging.getLogger(__name__)
+
+LEAST_GAIN = 1.1
+"""Another choice than the usual one must be this much faster. Lowering it lets noise decide."""
+PREFILL_TOKENS, DECODE_TOKENS = 64, 4
+"""Repacking is judged by a prompt and a response in this ratio, which is about that of a coding agent."""
+_ROUNDS = 5
+_SHAPE = LayerShape(2048, 2048, heads=16, kv_heads=4)
+_THREADS_KIND, _THREADS_LAYERS = "q4_k", 5
+"""65 MB of weights: more than the processor's caches hold."""
+
+T = TypeVar("T")
+
+
+def repacks(kind: str) -> bool:
+    """Whether llama.cpp should repack a model with this kind of weights. The first call for a kind takes half a second."""
+    if kind not in TYPES or "float" in kind:
+        return True
+    name = f"repack-{kind}"
+    if (known := _remembered(name, bool)) is not None:
+        return known
+    try:
+        found = fastest(_repacking_seconds(kind))
+    except (MeshinferError, OSError) as error:
+        log.info("the speed of repacked %s weights cannot be measured: %s", kind, error)
+        return True
+    _remember(name, found)
+    return known if (known := _remembered(name, bool)) is not None else found  # another runner may have been first
+
+
+def thread_counts() -> ThreadCounts:
+    """As measured, or else `thread_count` for both."""
+    return _remembered(_threads_name(), ThreadCounts) or ThreadCounts(thread_count(), thread_count())
+
+
+def are_threads_due() -> bool:
+    return len(possible_thread_counts()) > 1 and _remembered(_threads_name(), ThreadCounts) is None
+
+
+def measure_threads() -> ThreadCounts:
+    """The fastest counts, if no other program is busy meanwhile. Takes a second or two."""
+    counts = possible_thread_counts()
+    model = transformer(_SHAPE, _THREADS_LAYERS, TYPES[_THREADS_KIND])
+    with random_steps(model, PREFILL_TOKENS, CPU_DEVICE, ThreadCounts(max(counts), max(counts)), repacks) as steps:
+
+        def run(tokens: int, repeats: int, count: int) -> None:
+            steps.threads = ThreadCounts(count, count)
+            for _ in range(repeats):
+                steps.run(tokens)
+
+        prefill, decode = (
+            fastest(_least_seconds({count: partial(run, *work, count) for count in counts}, time.perf_counter))
+            for work in ((PREFILL_TOKENS, 1), (1, DECODE_TOKENS))
+        )
+    return ThreadCounts(prefill, decode)
+
+
+def remember_threads(counts: ThreadCounts) -> None:
+    _remember(_threads_name(), counts)
+
+
+def fastest(seconds: Mapping[T, float]) -> T:
+    """The first choice is the usual one. It stays unless another gains `LEAST_GAIN`."""
+    usual = next(iter(seconds))
+    return min(seconds, key=lambda each: seconds[each] * (1 if each == usual else LEAST_GAIN))
+
+
+def _repacking_seconds(kind: str) -> dict[bool, float]:
+    """On one thread, whose CPU time does not depend on other programs."""
+    model, runs = transformer(_SHAPE, 1, TYPES[kind]), dict[bool, Callable[[], object]]()
+    with ExitStack() as loaded:
+        for choice in (True, False):
+            steps = loaded.enter_context(
+                random_steps(model, PREFILL_TOKENS, CPU_DEVICE, ThreadCounts(1, 1), lambda _, its=choice: its)
+            )
+            runs[choice] = partial(_each, steps.run, (PREFILL_TOKENS, *[1] * DECODE_TOKENS))
+        return _least_seconds(runs, cpu_timer())
+
+
+def _each(run: Callable[[int], object], sizes: Sequence[int]) -> None:
+    for tokens in sizes:
+        run(tokens)
+
+
+def _least_seconds(runs: Mapping[T, Callable[[], object]], timer: Callable[[], float]) -> dict[T, float]:
+    """The runs alternate, so a disturbance or a falling clock rate hits all alike."""
+    least = dict.fromkeys(runs, math.inf)
+    for choice in [*runs] * _ROUNDS:
+        began = timer()
+        runs[choice]()
+        least[choice] = min(least[choice], timer() - began)
+    return least
+
+
+def _threads_name() -> str:
+    return "threads-" + "-".join(map(str, possible_thread_counts()))
+
+
+def _path(name: str) -> Path:
+    machine = f"{LLAMA_VERSION}|{processor_name()}|".encode() + lc.llama_print_system_info()
+    return cache_directory() / "llama-tuning" / f"{digest_hex(machine)[:16]}-{name}.json"
+
+
+def _remembered(name: str, kind: type[T]) -> T | None:
+    path = _path(name)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except OSError:
+        return None
+    except msgspec.DecodeError:
+        with suppress(OSError):
+            path.unlink()
+        return None
+
+
+def _remember(name: str, choice: object) -> None:
+    """The first result stays, so that all runners of a machine round alike."""
+    with suppress(OSError):  # it is measured again next time
+        write_atomically(_path(name), msgspec.json.encode(choice), replace=False)
