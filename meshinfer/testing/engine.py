@@ -301,6 +301,12 @@ class FakeRunner:
         return self._started_here_at
 
     @property
+    def cpu_seconds(self) -> float:
+        """A start takes one second of CPU time, however long it lasts."""
+        seconds = self._fabric.speed.start_seconds
+        return min(1.0, (shared_time() - self._started_at) / seconds) if seconds and not self._is_frozen else 0.0
+
+    @property
     def listening(self) -> Listening | None:
         return self._listening
 

@@ -19,13 +19,14 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
 from meshinfer.serving.seats.held_seat import WARM_SECONDS
+from meshinfer.serving.seats.runners import PROCESS_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES
 from meshinfer.wire.messages import Deletion, Done, Lease, LeaseAnswer, Place, SeatRef
-from tests.sim.whole_agents import simulate
+from tests.sim.whole_agents import SMALL_MODEL, simulate
 
 MOST_EPOCHS = 6
 """How often one answer that gets no token has its instance placed: it waits through back-offs of 2, 4 and perhaps 8
@@ -337,3 +338,15 @@ def test_load_in_progress_is_kept_when_another_seat_is_lost(lost: str) -> None:
 
     cluster = Cluster(random.Random(1), memory_bytes=NODE_BYTES, speed=FakeSpeed(load_seconds=5.0))
     simulate(cluster, scenario, 6)
+
+
+def test_a_runner_that_starts_slowly_on_an_overloaded_node_is_not_replaced() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        await trio.sleep(1)
+        await cluster.ask(node, cluster.request((1,), tokens=2, deadline_seconds=0))
+        assert [each.epoch for each in node.instances()] == [1]
+
+    speed = FakeSpeed(start_seconds=2 * PROCESS_SECONDS)
+    cluster = Cluster(random.Random(1), model=SMALL_MODEL, speed=speed, settings={"spare_runner": False})
+    simulate(cluster, scenario, 1)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import InstanceId, NodeId
@@ -265,6 +266,11 @@ class SeatLedger:
         """Update a seat by a message of its runner."""
         seat = self._seats.get(key)
         return self._enforce(seat, seat.hear(message, now), now) if seat and seat.runs else []
+
+    def runner_starts(self, key: SeatKey, now: float) -> None:
+        """The seat's runner has computed, but cannot send messages yet. That counts as progress."""
+        if seat := self._seats.get(key):
+            seat.runner = replace(seat.runner, last_progress_at=now)
 
     def look_at_runners(self, now: float) -> list[SeatEffect]:
         """Fail seats whose runner is silent or stalled. The caller must check every `runner_progress.LOOK_SECONDS`."""

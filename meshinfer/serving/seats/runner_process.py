@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
+import psutil
 import trio
 
 from meshinfer.base.errors import BadInput, ProtocolError
@@ -61,6 +62,11 @@ class Runner(Protocol):
     @property
     def started_at(self) -> float:
         """When the process was started, on trio's clock."""
+        ...
+
+    @property
+    def cpu_seconds(self) -> float:
+        """The CPU time that the process has used; 0 if that is unknown."""
         ...
 
     @property
@@ -144,6 +150,14 @@ class RunnerProcess:
     @property
     def started_at(self) -> float:
         return self._started_at
+
+    @property
+    def cpu_seconds(self) -> float:
+        try:
+            process = psutil.Process(self.pid)  # on Windows it is a launcher, and Python is its child
+            return sum(sum(each.cpu_times()[:2]) for each in (process, *process.children()))
+        except psutil.Error:
+            return 0.0
 
     @property
     def listening(self) -> Listening | None:

@@ -404,13 +404,20 @@ class SeatRunners:
     async def _await_listening(self, held: HeldRunner) -> None:
         """Fail the seat if its runner does not report its port in time.
 
-        Waits second by second: time in which the machine was suspended counts as one of them at most.
+        Waits second by second: time in which the machine was suspended counts as one of them at most. A process that still
+        computes gets more time, because on an overloaded machine the next one would start no faster.
         """
-        left_to_start = PROCESS_SECONDS - (trio.current_time() - held.runner.started_at)
-        for _ in range(math.ceil(max(LISTEN_SECONDS, left_to_start))):
+        runner, used_seconds = held.runner, 0.0
+        left_seconds = max(LISTEN_SECONDS, PROCESS_SECONDS - (trio.current_time() - runner.started_at))
+        while left_seconds > 0:
             with trio.move_on_after(1.0):
-                await held.runner.heard.wait()
+                await runner.heard.wait()
                 return
+            if (left_seconds := left_seconds - 1) < LISTEN_SECONDS:
+                before, used_seconds = used_seconds, runner.cpu_seconds
+                if 0 < before < used_seconds < PROCESS_SECONDS:
+                    left_seconds = LISTEN_SECONDS
+                    self._ledger.runner_starts(held.key, trio.current_time())
         why = "its runner is alive but did not start to listen in time"
         self._perform_soon(self._ledger.fail(held.key, why, trio.current_time(), at_once=True))
 
