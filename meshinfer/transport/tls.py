@@ -230,34 +230,39 @@ def dial(offer: ChannelOffer, own: Certificate, timeout_seconds: float) -> Secur
 
 def _open_at(host: str, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float) -> SecureSocket:
     try:
-        plain = _connect(host, offer, timeout_seconds)
+        plain, is_routed = _connect(host, offer, timeout_seconds)
     except OSError as error:
         raise of_a_dial(error)(f"{place(host, offer)}: {error}") from error
     try:
-        return _open(plain, context, offer, timeout_seconds)
+        # A relay first starts its process, which takes seconds on a busy laptop.
+        return _open(plain, context, offer, timeout_seconds, is_slow=offer.loads or is_routed)
     except OSError as error:
         # In TLS 1.3 a server rejects our certificate only after the client has finished the handshake.
         raise PeerLost(f"{place(host, offer)}: {error}") from error
 
 
-def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> socket.socket:
-    """Connect to the process's own port, or through its agent's port if a firewall blocks that."""
+def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> tuple[socket.socket, bool]:
+    """Connect to the process's own port, or through its agent's port if a firewall blocks that. True: an agent routed it."""
     timed_out = False
     if tries_own_port(offer):
         try:
-            return socket.create_connection((host, offer.port), min(timeout_seconds, OWN_PORT_SECONDS))
+            return socket.create_connection((host, offer.port), min(timeout_seconds, OWN_PORT_SECONDS)), False
         except OSError as error:
             timed_out = isinstance(error, TimeoutError)
     if offer.ticket and (routed := connect_by_agent(offer.ticket, host, timed_out=timed_out)):
-        return routed
-    return socket.create_connection((host, offer.shared_port or offer.port), min(timeout_seconds, CONNECT_SECONDS))
+        return routed, True
+    return socket.create_connection(
+        (host, offer.shared_port or offer.port), min(timeout_seconds, CONNECT_SECONDS)
+    ), False
 
 
-def _open(plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float) -> SecureSocket:
+def _open(
+    plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float, *, is_slow: bool
+) -> SecureSocket:
     tls = _wrap(plain, context, server_name(offer.certificate_der))
     welcomed = False
     try:
-        _shake_hands(tls, min(timeout_seconds, LOADING_ANSWER_SECONDS if offer.loads else ANSWER_SECONDS))
+        _shake_hands(tls, min(timeout_seconds, LOADING_ANSWER_SECONDS if is_slow else ANSWER_SECONDS))
         peer_der = tls.getpeercert(binary_form=True)
         secure = SecureSocket(tls)
         secure.send_all(bytes([len(offer.token)]) + offer.token, timeout_seconds)
