@@ -15,6 +15,7 @@ AMD, INTEL, NVIDIA = 0x1002, 0x8086, 0x10DE
 """PCI vendor ids."""
 _PCI_DEVICES = Path("/sys/bus/pci/devices")
 _WINDOWS_PROCESSORS = {"AMD64": "x86_64", "ARM64": "arm64"}
+LINUX_RUNNER_BYTES = 85 * 1024**2
 
 
 def system_name() -> str:
@@ -84,4 +85,4 @@ def runner_overhead_bytes() -> int:
     """A runner's memory besides its arrays: 80 to 95 MiB on Linux CPUs, with models of all sizes. Macs and Windows are not
     measured, so this is an upper limit there.
     """
-    return (85 if is_linux() else 192) * 1024**2
+    return LINUX_RUNNER_BYTES if is_linux() else 192 * 1024**2

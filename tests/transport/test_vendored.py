@@ -46,7 +46,8 @@ def test_requirements_are_those_of_libp2p_without_what_has_to_be_compiled() -> N
     ours = {Requirement(line).name for line in PROJECT["project"]["dependencies"]}
     vendored.find_libp2p()
     lines = [Requirement(line) for line in metadata.requires("libp2p") or ()]
-    theirs = {line.name for line in lines if line.marker is None or line.marker.evaluate({"extra": ""})}
+    on_linux = {"extra": "", "sys_platform": "linux", "platform_system": "Linux"}  # Windows needs fewer
+    theirs = {line.name for line in lines if line.marker is None or line.marker.evaluate(on_linux)}
     never_imported = {"grpcio", "lru-dict", "mypy-protobuf", "rpcudp", "types-requests"}
     assert theirs - ours == never_imported | vendored.NOT_INSTALLED.keys()
 
