@@ -29,6 +29,8 @@ class FairShare:
         self._arrival = 0.0
         """Virtual time of a new session. It grows with every step, so that a stream of new sessions starves nobody, and
         more slowly than the others', so that a new session goes first."""
+        self._latest_growth = 0.0
+        """It is added one step late: a session that is added after a step has arrived during it, and has waited."""
 
     def add(self, session: int) -> None:
         self._times[session] = self._arrival
@@ -38,7 +40,7 @@ class FairShare:
 
     def charge(self, sessions: Iterable[int], seconds: float) -> None:
         """Record that a step of `sessions` took `seconds`. Those that have ended are ignored."""
-        self._arrival += seconds / (len(self._times) + 1)
+        self._arrival, self._latest_growth = self._arrival + self._latest_growth, seconds / (len(self._times) + 1)
         if turn := tuple(session for session in sessions if session in self._times):
             start = min(self._start(turn), self._now + MOST_LEAD_SECONDS)
             self._times.update(dict.fromkeys(turn, start + seconds))
