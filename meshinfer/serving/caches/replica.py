@@ -10,6 +10,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.models.transfer.exchange import CALL_SECONDS, SMALL_NETWORK_SHARE
+from meshinfer.planning.restore import prefill_seconds
 from meshinfer.serving.caches.exchange import IDLE_LOOK_SECONDS, BlockExchange
 from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.this_node import ThisNode
@@ -27,6 +28,9 @@ LONGEST_RETRY_SECONDS = 4.0
 """Raising it delays a replica after a gap in the network."""
 LAG_SECONDS = 1.0
 """How often the lag is updated during a batch, which can take a minute on Wi-Fi, and while the store is full."""
+SLACK_SECONDS = 3.0
+"""While two instances serve parallel requests, a conversation is not copied until its recomputation would take this long.
+Copies cost both nodes CPU time. Raising it lengthens the pause after a loss."""
 FULL_SECONDS = 30.0
 """The pause after this node's store had no room. Each attempt transfers a block in vain."""
 
@@ -72,10 +76,24 @@ class Replica:
             return
         await pull.compare()
         self._note_lag(pull)
-        if pull.wants:
+        if pull.wants and await self._may_wait(pull):
+            await trio.sleep(LAG_SECONDS)
+        elif pull.wants:
             await self._fetch(pull)
         elif waits and self._cursor == before:  # a source with many long polls replies at once
             await trio.sleep_until(began + IDLE_LOOK_SECONDS)
+
+    async def _may_wait(self, pull: BlockPull) -> bool:
+        """Whether both nodes run the whole model for parallel requests, and no conversation is `SLACK_SECONDS` behind."""
+        node = self._node
+        whole = {each.placement.node_ids: each for each in node.instances_of(self._scope.model_id)}
+        own, source = whole.get((node.node_id,)), whole.get((self._source,))
+        if own is None or source is None or not (own.sessions or source.sessions):
+            return False
+        card, end = (await node.model_cards.get(self._scope.model_id)).card, pull.tokens
+        tokens = max(want.behind_tokens for want in pull.wants)
+        seconds = prefill_seconds(own.placement, node.mesh.topology(), card, max(0, end - tokens), max(end, tokens))
+        return card.digest == own.placement.model_digest and seconds < SLACK_SECONDS
 
     async def _fetch(self, pull: BlockPull) -> None:
         """Fetch one batch, and keep the lag current meanwhile. Raises as `BlockPull.fetch_batch`."""
