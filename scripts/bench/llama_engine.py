@@ -13,6 +13,7 @@ import contextlib
 import json
 import os
 import subprocess
+import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,8 +21,9 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS
 from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
@@ -76,6 +78,8 @@ def main() -> None:
             group.start(f"n{index}")
             group.wait_for_probes()
         group.wait_settled()
+        time.sleep(DISTURBED_AGAIN_SECONDS[0])
+        group.wait_for_probes()
         for shape in given.shapes:
             rows = [each for side in given.sides for each in compare(group, shape, SIDES[side], given)]
             for index, cells in enumerate(rows):
@@ -105,6 +109,11 @@ def compare(group: AgentGroup[OneMachine], shape: str, side: Side, given: argpar
 
 def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_id: NodeId, tokens: int) -> str:
     """Prefill and decode, as `meshinfer plan` would show them before the model is loaded."""
+
+    def is_idle() -> bool:  # the rival and the other agents count as other programs
+        return get(group.agents["n0"], "/topology")["nodes"][node_id]["load"] < 0.1
+
+    wait_for("the node is idle", PATIENCE_SECONDS, is_idle)
     sizes = {
         "context": agents.CONTEXT_TOKENS,
         "concurrency": 1,
