@@ -70,3 +70,12 @@ def test_a_stream_of_new_sessions_starves_nobody():
         shares.remove(new)
     assert chosen[0] == 2, "a new session goes first"
     assert 1 in chosen
+
+
+def test_a_prompt_that_arrives_during_a_step_is_not_charged_for_it():
+    share = FairShare()
+    share.add(1)
+    share.charge([1], 1.7)
+    share.add(2)
+    share.charge([2], 1.5)
+    assert share.choose([2], [(1,)], []) == (2,)

@@ -106,6 +106,23 @@ def test_simultaneous_requests_compute_their_common_prefix_once() -> None:
     play(TimedMesh(ONE), scenario)
 
 
+def test_short_conversations_are_replicated_only_after_the_burst() -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        await burst(mesh)
+        await trio.sleep(10)
+        before = [node.block_store.size_bytes for node in mesh.nodes]
+
+        await mesh.respond_at_once([mesh.text(300), mesh.text(300)], 60)
+        own = [node.block_store.size_bytes - size for node, size in zip(mesh.nodes, before, strict=True)]
+        await trio.sleep(10)
+
+        for node, size, added in zip(mesh.nodes, before, own, strict=True):
+            assert node.block_store.size_bytes - size > 1.9 * added
+            assert [each.behind_tokens for each in node.serving.this_node.own_card().replicas] == [0]
+
+    play(TimedMesh(EQUAL), scenario)
+
+
 def test_both_pools_grow_for_long_prompts() -> None:
     async def scenario(mesh: TimedMesh) -> None:
         await burst(mesh)
