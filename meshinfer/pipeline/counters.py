@@ -49,6 +49,7 @@ class RunnerCounters:
     restoring_bytes: int = field(default=0, kw_only=True)
     is_encoding: bool = field(default=False, kw_only=True)
     has_computed_nan: bool = field(default=False, kw_only=True)
+    step_sessions: float = field(default=1.0, kw_only=True)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
@@ -81,6 +82,7 @@ class RunnerCounters:
             weight = max(_SMOOTHING, 1 / self._decode_steps)
             self.step_seconds += weight * (seconds - self.step_seconds)
             self.computing_seconds += weight * (computing - self.computing_seconds)
+            self.step_sessions += weight * (max(1, self.sessions) - self.step_sessions)
             self._decode_context_tokens += weight * (self._busy_context_tokens - self._decode_context_tokens)
 
     @contextmanager

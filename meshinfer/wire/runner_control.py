@@ -250,6 +250,8 @@ class Heartbeat:
     """Its vision encoder works. `busy_seconds` then counts from the latest slice."""
     has_computed_nan: bool = False
     """From finite inputs, on a CPU. A runner on a GPU fails with `COMPUTED_NAN` instead."""
+    step_sessions: Annotated[float, finite(0)] = 1.0
+    """The sessions during the steps of `step_seconds`, smoothed alike. A batch stays in that time after it has ended."""
 
 
 COMPUTED_NAN = "the GPU computed NaN or infinity"

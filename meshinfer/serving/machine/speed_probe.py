@@ -226,7 +226,8 @@ class SpeedProbe:
             # Only with a single session: the batch size of several sessions' steps is known only roughly. And not in a tensor
             # group, where a step is interrupted many times.
             is_rank = placement.seats[key.seat_index].ranks > 1
-            if card is None or heartbeat.sessions != 1 or heartbeat.steps <= before or is_rank:
+            is_alone = heartbeat.sessions == 1 and heartbeat.step_sessions < 1 + NEWS_SHARE
+            if card is None or not is_alone or heartbeat.steps <= before or is_rank:
                 continue
             if self._ports.is_slowed():  # the load of other programs is on the card already, and would count twice
                 continue
@@ -252,7 +253,8 @@ class SpeedProbe:
                 card, seat.start, seat.end, rates.layers, rates.head, node.arithmetic, heartbeat.cache_bytes
             )
             # At worst, sessions and runners run one after another, and a tensor rank is no faster than its whole stage.
-            self._throttling.observe(alone * max(1, heartbeat.sessions) * len(stepping), heartbeat.step_seconds, now)
+            sessions = max(heartbeat.sessions, heartbeat.step_sessions)
+            self._throttling.observe(alone * sessions * len(stepping), heartbeat.step_seconds, now)
             if not node.speeds:
                 self._unmeasured.add(engine_kind(card.weight_kind, node.arithmetic))
         if before == 1 and self._throttling.factor > 1:

@@ -459,6 +459,15 @@ async def test_several_sessions_explain_only_their_share(measured: Node, autojum
     assert published_slowness(measured) == pytest.approx(10, rel=0.05)
 
 
+async def test_a_prefill_after_a_batch_is_no_throttling(measured: Node, autojump_clock) -> None:
+    await step_for(measured, 10, 4, sessions=4)
+    ((key, (heartbeat, *rest)),) = measured.running.items()
+    for steps in range(heartbeat.steps + 1, heartbeat.steps + 60):
+        measured.running = {key: (replace(heartbeat, steps=steps, sessions=1, step_sessions=4.0), *rest)}
+        await trio.sleep(1)
+    assert published_slowness(measured) == pytest.approx(1)
+
+
 async def test_announced_load_is_no_throttling(node: Node, nursery: trio.Nursery, autojump_clock) -> None:
     card = node_card("a", computes_float32=True, keeps_weights=True, load=0.75)
     node.own_card = lambda: card
