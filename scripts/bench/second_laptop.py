@@ -45,7 +45,7 @@ WORDS = [
 ]
 """Each is one token."""
 AGENTS, SYSTEM_TOKENS, TASK_TOKENS, OUTPUT_TOKENS = 4, 128, 256, 48
-SETTLE_SECONDS = 15.0
+SETTLE_SECONDS = 10.0
 """For the second laptop to measure its link and to load its standby."""
 
 
@@ -101,8 +101,8 @@ def compare(name: str, tokens: int, rounds: int, radio: Radio) -> None:
         for is_joined in (False, True):
             if is_joined:
                 group.start("n1")
-                time.sleep(SETTLE_SECONDS)
             group.wait_for_probes()
+            time.sleep(SETTLE_SECONDS * is_joined)
             client.seconds(1, 2)
             for case, sizes in cases.items():
                 measured[case].append([client.seconds(*sizes) for _ in range(rounds)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TypeVar
 
 import pytest
@@ -121,6 +122,20 @@ def test_short_conversations_are_replicated_only_after_the_burst() -> None:
             assert [each.behind_tokens for each in node.serving.this_node.own_card().replicas] == [0]
 
     play(TimedMesh(EQUAL), scenario)
+
+
+def test_the_standby_of_a_new_laptop_waits_for_its_speed_probe() -> None:
+    async def main() -> None:
+        async with TimedMesh(EQUAL).running(2) as mesh, trio.open_nursery() as nursery:
+            for node in mesh.nodes:
+                nursery.start_soon(node.serving.seats.runners.probe_gate.probe, partial(trio.sleep, 40))
+            await trio.sleep(10)
+            await mesh.respond(mesh.text(8), 2)
+            await trio.sleep(15)
+            assert not any(mesh.fabric.standbys_of(node.node_id) for node in mesh.nodes)
+            await mesh.until(lambda: any(mesh.fabric.standbys_of(node.node_id) for node in mesh.nodes), 30)
+
+    run_repeatably(main, 1)
 
 
 def test_both_pools_grow_for_long_prompts() -> None:

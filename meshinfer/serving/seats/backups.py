@@ -116,8 +116,13 @@ class Backups:
     """Announces this node's backups, and starts and ends their standbys; `run` starts it."""
 
     def __init__(
-        self, this_node: ThisNode, ledger: SeatLedger, perform: Callable[[list[SeatEffect]], Awaitable[None]]
+        self,
+        this_node: ThisNode,
+        ledger: SeatLedger,
+        perform: Callable[[list[SeatEffect]], Awaitable[None]],
+        is_measuring: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_measuring = is_measuring
         self._this_node = this_node
         self._ledger = ledger
         self._perform = perform
@@ -235,6 +240,7 @@ class Backups:
             and not backup.has_started
             and now >= backup.not_before
             and self._ledger.is_calm
+            and not self._is_measuring()  # a start would end the probe, and a node without speeds gets no work
             and not any(is_copy_of(backup.placement, each.placement) for each in self._this_node.instances())
             and not self._ledger.is_deleted(key.instance_id, backup.epoch, now)
             and self._has_files(backup)

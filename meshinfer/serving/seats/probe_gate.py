@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import trio
 
 T = TypeVar("T")
+NEXT_PROBE_SECONDS = 3.0
+"""The probe of the next device starts within this time, if one is due."""
 
 
 class ProbeGate:
@@ -23,6 +26,12 @@ class ProbeGate:
         self._idle = trio.Event()
         """Set while no probe runs."""
         self._idle.set()
+        self._ended_at = -math.inf
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether a probe runs, or another may be about to follow it."""
+        return self._probing is not None or trio.current_time() < self._ended_at + NEXT_PROBE_SECONDS
 
     async def start(self, start: Callable[[], Awaitable[T]]) -> T:
         """Call `start` to start a runner, after a running probe has been cancelled and has ended."""
@@ -48,6 +57,6 @@ class ProbeGate:
             with trio.CancelScope() as self._probing:
                 return await probe()
         finally:
-            self._probing = None
+            self._probing, self._ended_at = None, trio.current_time()
             self._idle.set()
         return None

@@ -107,7 +107,8 @@ class SeatService:
             settings.node_wait_seconds,
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
-        self.backups = Backups(this_node, self._ledger, self.runners.perform)
+        gate = self.runners.probe_gate
+        self.backups = Backups(this_node, self._ledger, self.runners.perform, lambda: gate.is_measuring)
         self.helping = Helping(this_node, self._ledger, self.backups, self.runners.perform)
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
