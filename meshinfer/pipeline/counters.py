@@ -115,6 +115,10 @@ class RunnerCounters:
         return 0.0 if since is None else self.clock() - since
 
     @property
+    def untimed_steps(self) -> int:
+        return max(0, self.steps - self._decode_steps)
+
+    @property
     def decode_factor(self) -> float:
         return context_factor(self._busy_context_tokens, self._decode_context_tokens)
 

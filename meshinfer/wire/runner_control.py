@@ -252,6 +252,12 @@ class Heartbeat:
     """From finite inputs, on a CPU. A runner on a GPU fails with `COMPUTED_NAN` instead."""
     step_sessions: Annotated[float, finite(0)] = 1.0
     """The sessions during the steps of `step_seconds`, smoothed alike. A batch stays in that time after it has ended."""
+    untimed_steps: Annotated[int, at_least(0)] = 0
+    """The part of `steps` that is not in `step_seconds`, such as prefill chunks."""
+
+    @property
+    def timed_steps(self) -> int:
+        return self.steps - self.untimed_steps
 
 
 COMPUTED_NAN = "the GPU computed NaN or infinity"

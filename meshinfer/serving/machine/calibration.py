@@ -13,7 +13,7 @@ probe's numbers; the smoothed ratio is the factor, and the node publishes probe 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import exp, isfinite, log
 
 from meshinfer.topology.speed import NodeSpeed
@@ -27,6 +27,7 @@ HALF_LIFE_SECONDS = 900.0
 """Half-life of past evidence: a laptop heats up, is unplugged or moves within a quarter of an hour."""
 KINDS_LIMIT = 16
 """As many kinds as a card publishes."""
+_PREFILL_RATES = ("flops_per_second", "attention_flops_per_second", "pass_bytes_per_second")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,5 +80,11 @@ class Calibration:
         self._evidence.pop(kind, None)
 
     def applied(self, kind: str, speed: NodeSpeed) -> NodeSpeed:
-        """The probe's `speed`, corrected by the factor."""
-        return speed.slower(self.factor(kind))
+        """The probe's `speed`, corrected by the factor.
+
+        Fast decode steps say nothing about prefill. If they raised its rates, an equal node without runs would seem weaker.
+        """
+        corrected = speed.slower(self.factor(kind))
+        return replace(
+            corrected, **{name: min(getattr(corrected, name), getattr(speed, name)) for name in _PREFILL_RATES}
+        )

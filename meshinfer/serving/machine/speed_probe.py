@@ -106,7 +106,7 @@ class SpeedProbe:
         self._unmeasured: set[str] = set()
         """Kinds that have run here before any was measured."""
         self._steps: dict[SeatKey, int] = {}
-        """Step count of each live runner at the last poll."""
+        """The decode steps of each live runner at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
         self._not_before = -math.inf
         self._gave_way_seconds = GAVE_WAY_SECONDS
@@ -218,22 +218,22 @@ class SpeedProbe:
         """Compare the step times of the runners with what the probe's numbers predict."""
         running = self._ports.running()
         self._steps = {key: steps for key, steps in self._steps.items() if key in running}
-        stepping = {key: each for key, each in running.items() if each[0].steps > self._steps.get(key, 0)}
+        stepping = {key: each for key, each in running.items() if each[0].timed_steps > self._steps.get(key, 0)}
         self._notice_throttling(book, stepping)
         for key, (heartbeat, placement, card) in running.items():
             before = self._steps.get(key, 0)
-            self._steps[key] = heartbeat.steps
+            self._steps[key] = heartbeat.timed_steps
             # Only with a single session: the batch size of several sessions' steps is known only roughly. And not in a tensor
             # group, where a step is interrupted many times.
             is_rank = placement.seats[key.seat_index].ranks > 1
             is_alone = heartbeat.sessions == 1 and heartbeat.step_sessions < 1 + NEWS_SHARE
-            if card is None or not is_alone or heartbeat.steps <= before or is_rank:
+            if card is None or not is_alone or heartbeat.timed_steps <= before or is_rank:
                 continue
             if self._ports.is_slowed():  # the load of other programs is on the card already, and would count twice
                 continue
             predicted = self._predicted_seconds(book, card, placement, key.seat_index, heartbeat)
             kind = engine_kind(card.weight_kind, self._ports.arithmetic)
-            steps = heartbeat.steps - before
+            steps = heartbeat.timed_steps - before
             self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
         self._publish(book)
 

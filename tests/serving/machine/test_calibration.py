@@ -111,3 +111,11 @@ def test_the_number_of_kinds_is_bounded() -> None:
         calibration.observe(f"kind {index}", 1.0, 2.0, 100, float(index))
     assert sum(calibration.factor(f"kind {index}") != 1.0 for index in range(3 * KINDS_LIMIT)) == KINDS_LIMIT
     assert calibration.factor(f"kind {3 * KINDS_LIMIT - 1}") == pytest.approx(2.0)
+
+
+@pytest.mark.parametrize(("ratio", "flops"), [(0.5, 1e11), (2.0, 5e10)])
+def test_only_slow_decode_steps_change_the_prefill_rate(ratio: float, flops: float) -> None:
+    calibration = Calibration()
+    calibration.observe(KIND, 1.0, ratio, 100, 0.0)
+    speed = calibration.applied(KIND, NodeSpeed(1e10, 1e11, 0.0))
+    assert (speed.stream_bytes_per_second, speed.flops_per_second) == pytest.approx((1e10 / ratio, flops))

@@ -468,6 +468,16 @@ async def test_a_prefill_after_a_batch_is_no_throttling(measured: Node, autojump
     assert published_slowness(measured) == pytest.approx(1)
 
 
+async def test_one_slow_decode_step_before_a_long_prompt_is_no_throttling(measured: Node, autojump_clock) -> None:
+    await step_for(measured, LOOK_SECONDS, 3)
+    ((key, (heartbeat, *rest)),) = measured.running.items()
+    for chunks in range(1, 60):
+        beat = replace(heartbeat, steps=heartbeat.steps + chunks, untimed_steps=chunks, computing_seconds=1.0)
+        measured.running = {key: (beat, *rest)}
+        await trio.sleep(1)
+    assert published_slowness(measured) == pytest.approx(1)
+
+
 async def test_announced_load_is_no_throttling(node: Node, nursery: trio.Nursery, autojump_clock) -> None:
     card = node_card("a", computes_float32=True, keeps_weights=True, load=0.75)
     node.own_card = lambda: card
