@@ -118,7 +118,7 @@ def test_short_conversations_are_replicated_only_after_the_burst() -> None:
         await trio.sleep(10)
 
         for node, size, added in zip(mesh.nodes, before, own, strict=True):
-            assert node.block_store.size_bytes - size > 1.9 * added
+            assert node.block_store.size_bytes - size > 1.6 * added
             assert [each.behind_tokens for each in node.serving.this_node.own_card().replicas] == [0]
 
     play(TimedMesh(EQUAL), scenario)

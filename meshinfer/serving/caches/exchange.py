@@ -103,7 +103,7 @@ class BlockExchange:
     """This node's side of the exchange. `is_busy` says whether its runners have sessions."""
 
     def __init__(self, this_node: ThisNode, is_busy: Callable[[], bool]) -> None:
-        self._node, self._store, self._is_busy = this_node, this_node.block_store, is_busy
+        self._node, self._store, self.is_busy = this_node, this_node.block_store, is_busy
         self._waiting: Counter[NodeId] = Counter()
         self._packed: dict[tuple[CacheKind, BlockPart], bytes] = {}
         self._packed_at = 0.0
@@ -125,7 +125,7 @@ class BlockExchange:
         self._waiting[peer] += 1
         try:
             while True:
-                was_busy = self._is_busy()
+                was_busy = self.is_busy()
                 listed: BlockList = await self._node.in_thread(partial(self._list, request.scope, request.cursor))
                 if listed.cursor != request.cursor or trio.current_time() >= deadline:
                     return encode(listed)

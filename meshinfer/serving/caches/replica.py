@@ -88,7 +88,7 @@ class Replica:
         node = self._node
         whole = {each.placement.node_ids: each for each in node.instances_of(self._scope.model_id)}
         own, source = whole.get((node.node_id,)), whole.get((self._source,))
-        if own is None or source is None or not (own.sessions or source.sessions):
+        if own is None or source is None or not (self._exchange.is_busy() or source.sessions):
             return False
         card, end = (await node.model_cards.get(self._scope.model_id)).card, pull.tokens
         tokens = max(want.behind_tokens for want in pull.wants)
