@@ -21,7 +21,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS
+from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS, IDLE_LOAD
 from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
@@ -111,7 +111,7 @@ def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_i
     """Prefill and decode, as `meshinfer plan` would show them before the model is loaded."""
 
     def is_idle() -> bool:  # the rival and the other agents count as other programs
-        return get(group.agents["n0"], "/topology")["nodes"][node_id]["load"] < 0.1
+        return get(group.agents["n0"], "/topology")["nodes"][node_id]["load"] <= IDLE_LOAD
 
     wait_for("the node is idle", PATIENCE_SECONDS, is_idle)
     sizes = {
