@@ -25,6 +25,8 @@ time before a dial reports `Unanswered`. A firewall that lets nothing in drops p
 clients wait longer in that case."""
 LOADING_ANSWER_SECONDS = 6.0
 """The handshake limit for a runner that is loading layers: it may be silent for 5.25 s before its own agent declares it dead."""
+RELAYED_ANSWER_SECONDS = 6.0
+"""The same through a relay, which first starts its process. That takes seconds on a busy laptop."""
 ROUTE_SECONDS = 3.5
 """Time limit for an agent's search for a route (`transport.router`). A relay starts after 1.5 s and takes up to 11 round trips."""
 

@@ -18,6 +18,7 @@ from meshinfer.transport.dialling import (
     ANSWER_SECONDS,
     CONNECT_SECONDS,
     OWN_PORT_SECONDS,
+    RELAYED_ANSWER_SECONDS,
     Unanswered,
     connect_by_agent,
     hosts_to_dial,
@@ -121,8 +122,8 @@ async def open_origin_channel(
             for host in hosts_to_dial(offer):
                 failures = attempts or failures  # the timeout may end this round early
                 try:
-                    plain = await _connect(host, offer)
-                    return OriginChannel(await _welcomed(plain, context, offer))
+                    plain, seconds = await _connect(host, offer)
+                    return OriginChannel(await _welcomed(plain, context, offer, seconds))
                 except (PeerLost, Refused) as error:
                     attempts.append(error)
                 except trio.TooSlowError:
@@ -138,29 +139,29 @@ async def open_origin_channel(
     raise most_telling(failures)
 
 
-async def _connect(host: str, offer: ChannelOffer) -> trio.SocketStream:
-    """Connect to the runner's own port, or through its agent's port if a firewall blocks that."""
+async def _connect(host: str, offer: ChannelOffer) -> tuple[trio.SocketStream, float]:
+    """Connect to the runner's own port, or through its agent's port if a firewall blocks that. Also returns the handshake's limit."""
     own_port = trio.move_on_after(OWN_PORT_SECONDS)
     if tries_own_port(offer):
         with contextlib.suppress(OSError), own_port:
-            return await trio.open_tcp_stream(host, offer.port)
+            return await trio.open_tcp_stream(host, offer.port), ANSWER_SECONDS
     if offer.ticket:
         ask = partial(connect_by_agent, offer.ticket, host, timed_out=own_port.cancelled_caught)
         if routed := await trio.to_thread.run_sync(ask, abandon_on_cancel=True):
-            return trio.SocketStream(trio.socket.from_stdlib_socket(routed))
+            return trio.SocketStream(trio.socket.from_stdlib_socket(routed)), RELAYED_ANSWER_SECONDS
     with trio.fail_after(CONNECT_SECONDS):
-        return await trio.open_tcp_stream(host, offer.shared_port or offer.port)
+        return await trio.open_tcp_stream(host, offer.shared_port or offer.port), ANSWER_SECONDS
 
 
 async def _welcomed(
-    plain: trio.SocketStream, context: ssl.SSLContext, offer: ChannelOffer
+    plain: trio.SocketStream, context: ssl.SSLContext, offer: ChannelOffer, handshake_seconds: float
 ) -> trio.SSLStream[trio.SocketStream]:
     name = server_name(offer.certificate_der)
     stream = trio.SSLStream(plain, context, server_hostname=name, https_compatible=True)
     welcomed = False
     try:
         keep_alive(plain.setsockopt)
-        with trio.fail_after(ANSWER_SECONDS):
+        with trio.fail_after(handshake_seconds):
             await stream.do_handshake()
         await stream.send_all(bytes([len(offer.token)]) + offer.token)
         welcome = await stream.receive_some(len(WELCOME))

@@ -26,7 +26,7 @@ import trio
 from meshinfer.base.errors import PeerLost, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.transport.certificates import server_name
-from meshinfer.transport.dialling import ANSWER_SECONDS
+from meshinfer.transport.dialling import ANSWER_SECONDS, RELAYED_ANSWER_SECONDS
 
 Take = Callable[[socket.socket], Awaitable[None]]
 """Takes over a connection. The callee owns the socket."""
@@ -123,9 +123,9 @@ def duplicate(connection: trio.socket.SocketType) -> socket.socket:
 
 async def greet(stream: trio.SocketStream, token: bytes, relay: str = "") -> None:
     """Greet an agent's port. Closes `stream` and raises PeerLost unless the other end knows `token`."""
-    is_answered = False
+    is_answered, seconds = False, RELAYED_ANSWER_SECONDS if relay else ANSWER_SECONDS
     try:
-        with trio.move_on_after(ANSWER_SECONDS), contextlib.suppress(trio.BrokenResourceError, PeerLost):
+        with trio.move_on_after(seconds), contextlib.suppress(trio.BrokenResourceError, PeerLost):
             await stream.send_all(_GREETING.pack(_GREETS, token[:_HALF], relay.encode()))
             is_answered = hmac.compare_digest(await _receive(stream, _HALF), token[_HALF:])
     finally:

@@ -41,6 +41,7 @@ from meshinfer.transport.dialling import (
     CONNECT_SECONDS,
     LOADING_ANSWER_SECONDS,
     OWN_PORT_SECONDS,
+    RELAYED_ANSWER_SECONDS,
     Unanswered,
     connect_by_agent,
     hosts_to_dial,
@@ -234,8 +235,7 @@ def _open_at(host: str, context: ssl.SSLContext, offer: ChannelOffer, timeout_se
     except OSError as error:
         raise of_a_dial(error)(f"{place(host, offer)}: {error}") from error
     try:
-        # A relay first starts its process, which takes seconds on a busy laptop.
-        return _open(plain, context, offer, timeout_seconds, is_slow=offer.loads or is_routed)
+        return _open(plain, context, offer, timeout_seconds, is_routed=is_routed)
     except OSError as error:
         # In TLS 1.3 a server rejects our certificate only after the client has finished the handshake.
         raise PeerLost(f"{place(host, offer)}: {error}") from error
@@ -257,12 +257,13 @@ def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> tuple[so
 
 
 def _open(
-    plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float, *, is_slow: bool
+    plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float, *, is_routed: bool
 ) -> SecureSocket:
     tls = _wrap(plain, context, server_name(offer.certificate_der))
     welcomed = False
     try:
-        _shake_hands(tls, min(timeout_seconds, LOADING_ANSWER_SECONDS if is_slow else ANSWER_SECONDS))
+        seconds = RELAYED_ANSWER_SECONDS if is_routed else LOADING_ANSWER_SECONDS if offer.loads else ANSWER_SECONDS
+        _shake_hands(tls, min(timeout_seconds, seconds))
         peer_der = tls.getpeercert(binary_form=True)
         secure = SecureSocket(tls)
         secure.send_all(bytes([len(offer.token)]) + offer.token, timeout_seconds)
