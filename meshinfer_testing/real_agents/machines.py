@@ -184,6 +184,7 @@ class SkewedClocks(OneMachine):
         # monotonic clock.
         file = (f"FAKETIME_TIMESTAMP_FILE={self._clock(name)}", "FAKETIME_CACHE_DURATION=1")
         fake = (*file, "FAKETIME_DONT_FAKE_MONOTONIC=1", "FAKETIME_DISABLE_SHM=1", "NO_FAKE_STAT=1")
+        fake += ("FAKETIME_FORCE_MONOTONIC_FIX=0",)  # with that fix, a thread that waits for the GIL spins
         seconds = str(HOUR_SECONDS * self.names.index(name))
         ahead = ("--monotonic", seconds, "--boottime", seconds)
         return ("unshare", "--time", *ahead, "env", f"LD_PRELOAD={_faketime()}", *fake)
