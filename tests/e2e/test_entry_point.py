@@ -80,6 +80,7 @@ def at_alpha(mesh: LocalMesh, path: str, **body: Any) -> Any:
 
 
 @pytest.mark.ci
+@pytest.mark.not_wine("the cross-compiled llama.cpp has no mtmd")
 def test_a_node_without_llama_cpp_serves_all_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add_gguf(mesh, write_vision_model("gemma3", tmp_path / "seeing"))
     long = " ".join(map(str, random.Random(0).sample(range(10**6), 50_000))) + " a cafe\u0301 家"  # several chunks
