@@ -110,12 +110,12 @@ def test_simultaneous_requests_compute_their_common_prefix_once() -> None:
 def test_short_conversations_are_replicated_only_after_the_burst() -> None:
     async def scenario(mesh: TimedMesh) -> None:
         await burst(mesh)
-        await trio.sleep(10)
+        await trio.sleep(20)
         before = [node.block_store.size_bytes for node in mesh.nodes]
 
         await mesh.respond_at_once([mesh.text(300), mesh.text(300)], 60)
         own = [node.block_store.size_bytes - size for node, size in zip(mesh.nodes, before, strict=True)]
-        await trio.sleep(10)
+        await trio.sleep(20)  # copies are paced
 
         for node, size, added in zip(mesh.nodes, before, own, strict=True):
             assert node.block_store.size_bytes - size > 1.6 * added
