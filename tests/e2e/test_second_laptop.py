@@ -53,9 +53,9 @@ def _document(seed: int, words: int) -> str:
     return f"{' '.join(random.Random(seed).choices(WORDS, k=words))}\n\nIn which city is the Eiffel Tower?"
 
 
-def _text(room: Room, prompt: str, **options: Any) -> str:
+def _text(room: Room, prompt: str) -> str:
     answer = ObservedAnswer("document", (), 300.0, 0.0)
-    ask(room.agents["n0"].url, Question(prompt, 8).body(MODEL), answer, **options)
+    ask(room.agents["n0"].url, Question(prompt, 8).body(MODEL), answer)
     assert answer.succeeded, answer.said
     return "".join(map(str, answer.got))
 
@@ -98,11 +98,16 @@ def test_both_laptops_work_and_the_text_is_that_of_one(room: Room) -> None:
         lambda: not any(each["seats"][0]["sessions"] for each in get(first, "/instance")["instances"]),
     )
 
-    def kill_in_mid_prompt(sign: str) -> None:
-        if sign.startswith("prefill") and int(sign.split()[1].rstrip("%")) > 5 and not room.killed:
-            room.kill("n1")
+    def is_in_mid_prompt() -> bool:
+        """Not from the stream's signs: a fast machine ends the prefill before the first of them."""
+        latest = _latest(room)
+        return latest["phase"] == "prefill" and latest["phase_done"] > 0.05
 
-    shared.append(_text(room, documents[1], on_sign=kill_in_mid_prompt))
+    with ThreadPoolExecutor(1) as threads:
+        answer = threads.submit(_text, room, documents[1])
+        wait_for("the prefill has begun", 120, is_in_mid_prompt)
+        room.kill("n1")
+        shared.append(answer.result())
     assert "its shared prefill goes on without n1" in first.log(), (room.killed, _latest(room))
 
     HTTP.delete(f"{first.url}/cache").raise_for_status()
