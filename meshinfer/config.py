@@ -400,8 +400,7 @@ class Settings:
     )
     """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
     prefill_activations: Literal["int16", "int8"] = field(default="int16", kw_only=True)
-    """Precision of a prompt's activations in the CPU kernels. `int8` prefills faster, but a cache hit or a failover then
-    changes the text more often."""
+    """Precision of a prompt's activations in the CPU kernels. `int8` prefills faster, at a slightly higher loss."""
     mtp: bool = field(default=True, kw_only=True)
     """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
     prefill_chunk_tokens: int = _setting(512, minimum=1)
