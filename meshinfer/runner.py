@@ -501,7 +501,7 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
 
 
 def _tune_threads() -> None:
-    """A disturbed result is dropped. The speed probe that follows is then disturbed too, and is repeated with this."""
+    """Measure the thread counts once. A disturbed result is dropped, and the next speed probe tries again."""
     from meshinfer.engine.llama import tuning  # noqa: PLC0415 - needs the extra
 
     if tuning.are_threads_due():

@@ -30,7 +30,7 @@ class FairShare:
         """Virtual time of a new session. It grows with every step, so that a stream of new sessions starves nobody, and
         more slowly than the others', so that a new session goes first."""
         self._latest_growth = 0.0
-        """It is added one step late: a session that is added after a step has arrived during it, and has waited."""
+        """Reaches `_arrival` one step late, because a session that is added after a step has waited during it."""
 
     def add(self, session: int) -> None:
         self._times[session] = self._arrival

@@ -148,7 +148,7 @@ class EngineCard:
     """By a stage's first layer: the layers whose caches it may allocate besides its own, unless it has the whole model
     (`engine.llama.slices`). Empty if no stage does."""
     mtp: MtpCard | None = None
-    """The head of a GGUF file, which only llama.cpp runs. In `ModelCard.mtp`, earlier releases would give it to MLX."""
+    """The head of a GGUF file, which only llama.cpp runs. Earlier releases would give a head in `ModelCard.mtp` to MLX."""
 
 
 @dataclass(frozen=True, slots=True)

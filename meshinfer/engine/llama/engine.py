@@ -91,7 +91,7 @@ class LlamaEngine(Engine):
                 log.warning("the layers cannot be loaded with the MTP head, and are loaded without it: %s", error)
             else:
                 return self._stage
-        # A count that does not grow would mean that the load has stalled.
+        # Progress continues from the failed attempt's count. Otherwise this load would look stalled.
         self._stage = _load_stage(
             load, lambda own, total, more: progress(done + own, done + total, more), files_pending
         )
