@@ -36,6 +36,9 @@ from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
 
+_GGUF_HEADS_REVISION = 2
+"""From this revision on, a card without a head means that its GGUF file has none."""
+
 
 def is_outdated(card: ModelCard) -> bool:
     is_plain = all(layer.kv_elements_per_token and not layer.state_elements for layer in card.layers)
@@ -64,7 +67,8 @@ def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:
 
 def _with_gguf_head(directory: Path, card: ModelCard) -> ModelCard:
     """`card` with the MTP head of its GGUF file, if it lacks that."""
-    if card.any_head or card.embedder or not card.on_engine(LLAMA_ENGINE) or not (files := stored_gguf(directory)):
+    is_known = card.revision >= _GGUF_HEADS_REVISION or card.any_head or card.embedder
+    if is_known or not card.on_engine(LLAMA_ENGINE) or not (files := stored_gguf(directory)):
         return card
     head = gguf_head_card(read_model_header(files, vocabulary=False))
     engines = (replace(each, mtp=head) if each.engine == LLAMA_ENGINE else each for each in card.engines)

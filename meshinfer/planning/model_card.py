@@ -295,7 +295,7 @@ class ModelCard:
         return STATE_ELEMENT_BYTES * sum(layer.state_elements for layer in self.layers[start:end])
 
 
-CARD_REVISION = 1
+CARD_REVISION = 2
 """Raise it when stored cards lack something, and say in `models.renewal` which of them are described again."""
 STATE_ELEMENT_BYTES = 4
 """Linear attention and Mamba keep their states in float32 on every device. Convolutions on a GPU need only half of it."""

@@ -231,39 +231,39 @@ def dial(offer: ChannelOffer, own: Certificate, timeout_seconds: float) -> Secur
 
 def _open_at(host: str, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float) -> SecureSocket:
     try:
-        plain, is_routed = _connect(host, offer, timeout_seconds)
+        plain, handshake_seconds = _connect(host, offer, timeout_seconds)
     except OSError as error:
         raise of_a_dial(error)(f"{place(host, offer)}: {error}") from error
     try:
-        return _open(plain, context, offer, timeout_seconds, is_routed=is_routed)
+        return _open(plain, context, offer, timeout_seconds, handshake_seconds)
     except OSError as error:
         # In TLS 1.3 a server rejects our certificate only after the client has finished the handshake.
         raise PeerLost(f"{place(host, offer)}: {error}") from error
 
 
-def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> tuple[socket.socket, bool]:
-    """Connect to the process's own port, or through its agent's port if a firewall blocks that. True: an agent routed it."""
-    timed_out = False
+def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> tuple[socket.socket, float]:
+    """Connect to the process's own port, or through its agent's port if a firewall blocks that. Also returns the handshake's limit."""
+    timed_out, handshake_seconds = False, LOADING_ANSWER_SECONDS if offer.loads else ANSWER_SECONDS
     if tries_own_port(offer):
         try:
-            return socket.create_connection((host, offer.port), min(timeout_seconds, OWN_PORT_SECONDS)), False
+            return socket.create_connection(
+                (host, offer.port), min(timeout_seconds, OWN_PORT_SECONDS)
+            ), handshake_seconds
         except OSError as error:
             timed_out = isinstance(error, TimeoutError)
     if offer.ticket and (routed := connect_by_agent(offer.ticket, host, timed_out=timed_out)):
-        return routed, True
-    return socket.create_connection(
-        (host, offer.shared_port or offer.port), min(timeout_seconds, CONNECT_SECONDS)
-    ), False
+        return routed, RELAYED_ANSWER_SECONDS
+    address = host, offer.shared_port or offer.port
+    return socket.create_connection(address, min(timeout_seconds, CONNECT_SECONDS)), handshake_seconds
 
 
 def _open(
-    plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float, *, is_routed: bool
+    plain: socket.socket, context: ssl.SSLContext, offer: ChannelOffer, timeout_seconds: float, handshake_seconds: float
 ) -> SecureSocket:
     tls = _wrap(plain, context, server_name(offer.certificate_der))
     welcomed = False
     try:
-        seconds = RELAYED_ANSWER_SECONDS if is_routed else LOADING_ANSWER_SECONDS if offer.loads else ANSWER_SECONDS
-        _shake_hands(tls, min(timeout_seconds, seconds))
+        _shake_hands(tls, min(timeout_seconds, handshake_seconds))
         peer_der = tls.getpeercert(binary_form=True)
         secure = SecureSocket(tls)
         secure.send_all(bytes([len(offer.token)]) + offer.token, timeout_seconds)

@@ -46,7 +46,7 @@ extern "C" void cblas_sgemm(int order, int transpose_a, int transpose_b, int m, 
       in_parts([&](int i) { in.multiply(w, i * N, std::min(n, (i + 1) * N), product.data(), n); });
     } else {
       ManyInputs in;
-      in.each_part(w, x.data(), m, [&] {
+      in.each_part(w, x.data(), m, false, [&] {
         in_parts([&](int i) { in.multiply(w, i, product.data() + i * N, n); });
       });
     }

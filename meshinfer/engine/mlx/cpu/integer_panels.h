@@ -18,7 +18,7 @@ class IntegerPanels {
  public:
   static constexpr int ROWS = 2 * W;
 
-  // Than float32, or than 16 bits. Only such weights can be multiplied.
+  // Whether these panels beat the next wider ones for `w`: 16 bits against float32, 8 against 16. Other weights are not supported.
   static bool are_faster(const Weights& w) {
     if constexpr (IS_NARROW && SUMS_IN_HALVES) {
       if (w.blocks == Blocks::none) return w.bits == 4;

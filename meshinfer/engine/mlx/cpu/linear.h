@@ -332,22 +332,21 @@ class ManyInputs {
   // Columns that are packed at once: 8 MiB for 512 inputs. All columns of a wide model's MLP would take 28 MiB or more.
   static constexpr int AT_ONCE = 16 * DEPTH;
 
-  // Whether the inputs of the next products are rounded to 8 bits. All their matrices must be `faster_in_8_bits`.
-  bool is_narrow = false;
   static bool faster_in_8_bits(const Weights& w) { return IntegerPanels<8>::are_faster(w); }
 
   // Prepares one part of the columns after the other, and calls `multiply_all`, which multiplies all panels.
   template <class Function>
-  void each_part(const Weights& w, const float* const* x, int count, const Function& multiply_all) {
+  void each_part(const Weights& w, const float* const* x, int count, bool is_narrow, const Function& multiply_all) {
     for (int from = 0; from < w.columns; from += AT_ONCE) {
-      prepare(w, x, count, from, std::min(w.columns, from + AT_ONCE));
+      prepare(w, x, count, from, std::min(w.columns, from + AT_ONCE), is_narrow);
       multiply_all();
     }
   }
 
   // Columns [from, to) of `count` rows of inputs. `from` is a multiple of DEPTH.
-  void prepare(const Weights& w, const float* const* x, int count, int from, int to) {
-    count_ = count, from_ = from, to_ = to;
+  // With `is_narrow` they are rounded to 8 bits, and all their matrices must be `faster_in_8_bits`.
+  void prepare(const Weights& w, const float* const* x, int count, int from, int to, bool is_narrow) {
+    count_ = count, from_ = from, to_ = to, is_narrow_ = is_narrow;
     if (is_narrow) bytes_.prepare(w, x, count, from, to);
     else if (IntegerPanels<16>::are_faster(w)) integers_.prepare(w, x, count, from, to);
     else pack_units(x, count, from, to, units_);
@@ -358,7 +357,7 @@ class ManyInputs {
   void multiply(const Weights& w, int panel, float* out, int64_t stride) const {
     const int row = panel * N, rows = std::min(N, w.rows - row);
     static_assert(IntegerPanels<16>::ROWS == N);
-    if (is_narrow) return bytes_.multiply(w, row, out, stride);
+    if (is_narrow_) return bytes_.multiply(w, row, out, stride);
     if (IntegerPanels<16>::are_faster(w)) return integers_.multiply(w, row, out, stride);
     alignas(64) static thread_local float unpacked[DEPTH * N];
     for (int from = from_; from < to_; from += DEPTH) {
@@ -371,6 +370,7 @@ class ManyInputs {
 
  private:
   int count_ = 0, from_ = 0, to_ = 0;
+  bool is_narrow_ = false;
   std::vector<float> units_;
   IntegerPanels<16> integers_;
   IntegerPanels<8> bytes_;

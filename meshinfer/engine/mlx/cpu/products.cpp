@@ -26,9 +26,8 @@ constexpr int PROMPT_ROWS = 32;
 constexpr int USUAL_EXPERTS = 8;  // for each token
 
 // Kept by the thread that evaluates graphs, for its next product.
-ManyInputs& many_inputs(bool may_be_narrow) {
+ManyInputs& many_inputs() {
   static thread_local ManyInputs kept;
-  kept.is_narrow = may_be_narrow && has_narrow_prompts;
   return kept;
 }
 
@@ -72,8 +71,10 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
     return;
   }
   const auto gains = [](const Product& each) { return ManyInputs::faster_in_8_bits(each.weights); };
-  ManyInputs& in = many_inputs((is_of_prompt || count >= PROMPT_ROWS) && std::all_of(products.begin(), products.end(), gains));
-  in.each_part(products[0].weights, x.data(), count, [&] {
+  const bool is_narrow = has_narrow_prompts && (is_of_prompt || count >= PROMPT_ROWS) &&
+                         std::all_of(products.begin(), products.end(), gains);
+  ManyInputs& in = many_inputs();
+  in.each_part(products[0].weights, x.data(), count, is_narrow, [&] {
     threads.run((int)shares.size(), [&](int i) {
       const auto& [product, from, to] = shares[i];
       for (int row = from; row < to; row += N) in.multiply(product->weights, row / N, product->out + row, product->weights.rows);
@@ -90,8 +91,9 @@ void multiply_gated(Gate times, const Weights& gate, const Weights& up, const st
     return times(out, right.data(), out, (int64_t)right.size());
   }
   // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
-  ManyInputs& in = many_inputs(count >= PROMPT_ROWS && ManyInputs::faster_in_8_bits(gate) && ManyInputs::faster_in_8_bits(up));
-  in.prepare(gate, x.data(), count, 0, gate.columns);
+  const bool gains = ManyInputs::faster_in_8_bits(gate) && ManyInputs::faster_in_8_bits(up);
+  ManyInputs& in = many_inputs();
+  in.prepare(gate, x.data(), count, 0, gate.columns, has_narrow_prompts && count >= PROMPT_ROWS && gains);
   const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
   Threads::shared().run((panels + step - 1) / step, [&](int share) {
     static thread_local std::vector<float> kept;

@@ -148,9 +148,8 @@ static void test_many(const std::string& name, const Weights& w, const std::vect
   for (size_t at = 0; at < x.size(); at += w.columns) inputs.push_back(&x[at]);
   std::vector<float> out(inputs.size() * w.rows);
   ManyInputs many;
-  many.is_narrow = is_narrow;
   for (int from = 0; from < w.columns; from += DEPTH) {
-    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + DEPTH));
+    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + DEPTH), is_narrow);
     for (int panel = 0; panel * N < w.rows; ++panel) many.multiply(w, panel, &out[panel * N], w.rows);
   }
   Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, IntegerPanels<16>::are_faster(w));
