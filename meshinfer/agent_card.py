@@ -64,6 +64,7 @@ def first_card(
         uses_gguf_mtp=settings.mtp,
         reads_images=True,
         runs_embedders=True,
+        salts_cache=True,
         helps=() if settings.shared_prefill else None,
         load=0.0,
         models=_shown(store.held()),

@@ -86,10 +86,13 @@ def block_start(end: int) -> int:
 
 
 class BlockNames:
-    """Names the blocks of one input. Its list of tokens may grow; after a truncation, call `cut`."""
+    """Names the blocks of one input. Its list of tokens may grow; after a truncation, call `cut`.
 
-    def __init__(self, tokens: Sequence[int]) -> None:
-        self.tokens = tokens
+    Inputs with different `salt` have no block in common.
+    """
+
+    def __init__(self, tokens: Sequence[int], salt: str = "") -> None:
+        self.tokens, self.salt = tokens, salt
         self._digests = [b""]
         """Of the input up to each multiple of `BLOCK_TOKENS`, as far as it was needed."""
 
@@ -112,5 +115,6 @@ class BlockNames:
     def _digest(self, end: int) -> bytes:
         start = block_start(end)
         tokens = struct.pack(f"<{end - start}I", *self.tokens[start:end])
-        parent = self._digests[start // BLOCK_TOKENS].ljust(32, b"\0")
+        parent = self._digests[start // BLOCK_TOKENS] or self.salt.encode()
+        parent = parent.ljust(32, b"\0")
         return hashlib.sha256(parent + tokens).digest()

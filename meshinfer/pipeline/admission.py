@@ -145,6 +145,7 @@ class SessionAdmission:
                 snapshots=session.snapshots,
                 stores_cache=record.stores_cache and record.shares_caches,
                 images=record.images,
+                cache_salt=record.cache_salt,
             )
         )
         others_may_have_it = self._is_newcomer and record.shares_caches and len(record.token_ids) >= LONG_PROMPT_TOKENS
@@ -171,21 +172,23 @@ class SessionAdmission:
         if not record.shares_caches:
             return 0
         tokens, reader = record.token_ids, self._stepper.reader
-        stored = reader.positions(tokens, len(tokens) - 1) if reader else ()
-        return max((self._stepper.sessions.usable_length(tokens), *stored))
+        stored = reader.positions(tokens, len(tokens) - 1, record.cache_salt) if reader else ()
+        return max((self._stepper.sessions.usable_length(tokens, record.cache_salt), *stored))
 
     def _snapshots_for(self, session: ScheduledSession, cached: int) -> tuple[int, ...]:
         record, kept = session.record, self._stepper.sessions
         if not (self._stepper.needs_snapshots and record.shares_caches):
             return ()
         tokens = record.token_ids
-        held, shared = kept.snapshot_positions(tokens), kept.shared_length(tokens)
+        held, shared = kept.snapshot_positions(tokens, record.cache_salt), kept.shared_length(tokens, record.cache_salt)
         chosen = choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
         return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
         """Whether this stage has a hit in memory that saves a session at `position` more time than a cache lookup takes."""
-        return self._stepper.sessions.usable_length(record.token_ids) >= position + LEAST_SHARED_TOKENS
+        return (
+            self._stepper.sessions.usable_length(record.token_ids, record.cache_salt) >= position + LEAST_SHARED_TOKENS
+        )
 
     # --- the KV pool ----------------------------------------------------------------------------
 

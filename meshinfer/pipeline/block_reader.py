@@ -36,6 +36,7 @@ class DiskLookup:
     """Later positions are not offered. A block that cannot be used lowers it."""
     is_read: bool = False
     """The stage has read its blocks, and has not reported the result yet."""
+    salt: str = ""
 
 
 class BlockReader:
@@ -45,9 +46,9 @@ class BlockReader:
         self._stage, self._disk, self._queue = stage, disk, queue
         self._read_bytes = self._read_seconds = 0.0
 
-    def positions(self, tokens: Sequence[int], most: int) -> list[int]:
+    def positions(self, tokens: Sequence[int], most: int, salt: str = "") -> list[int]:
         """Ascending positions up to `most` that can be restored. Without snapshots only the last: it can be truncated."""
-        ends = self._ends(BlockNames(tokens))
+        ends = self._ends(BlockNames(tokens, salt))
         if self._stage.needs_snapshots:
             return [end for end in ends if end <= most]
         # Only the session's last token is cut off a block: `most` is lower if a block is unusable.
@@ -82,7 +83,7 @@ class BlockReader:
             clock: measures the rate.
             marks_used: whether this delays the eviction of the blocks.
         """
-        disk, with_state, names = self._disk, self._stage.needs_snapshots, BlockNames(lookup.tokens)
+        disk, with_state, names = self._disk, self._stage.needs_snapshots, BlockNames(lookup.tokens, lookup.salt)
         end = position if with_state else min((end for end in self._ends(names) if end >= position), default=position)
         chain = names.chain(end, with_state=with_state)
         read: list[BlockName] = []

@@ -142,7 +142,8 @@ class BlockWriter:
         progress = self._running.get(number)
         if progress is None or progress.session_id != trace.session_id:
             cleared_at = self._disk.store.cleared_at(self._disk.kind.model_id)
-            progress = self._running[number] = _Progress(trace.session_id, BlockNames(trace.tokens), cleared_at)
+            names = BlockNames(trace.tokens, trace.salt)
+            progress = self._running[number] = _Progress(trace.session_id, names, cleared_at)
         unchanged = trace.written if progress.names.tokens is trace.tokens else 0  # a cache hit brings its own list
         progress.names.tokens = trace.tokens
         progress.names.cut(unchanged)

@@ -76,7 +76,7 @@ class ImageEncoding:
 
     def add(self, session: ScheduledSession) -> None:
         if session.record.images:
-            self._readers[session.number] = _Reader(session, session.record.shares_caches)
+            self._readers[session.number] = _Reader(session, _shares_features(session))
 
     def remove(self, number: int) -> None:
         if number in self.encoding:
@@ -180,7 +180,7 @@ class ImageEncoding:
                 send_record(session.channel, ImageWanted(session.record.session_id, wanted.digest))
 
     def _has_features(self, reader: _Reader, image: PromptImage) -> bool:
-        return self._cache.has(reader.session.number, image, shares=reader.session.record.shares_caches)
+        return self._cache.has(reader.session.number, image, shares=_shares_features(reader.session))
 
     @contextmanager
     def _encoder(self) -> Generator[VisionEncoder]:
@@ -197,6 +197,11 @@ class ImageEncoding:
         except Exception as error:  # in an image library: ending the runner would fail every session, in every retry
             log.exception("the vision encoder failed")
             raise MeshinferError(f"the vision encoder failed: {error!r}") from error
+
+
+def _shares_features(session: ScheduledSession) -> bool:
+    """Features have no salt, so a hit would tell a client that somebody else has sent the same image."""
+    return session.record.shares_caches and not session.record.cache_salt
 
 
 def _ahead(reader: _Reader, position: int) -> list[PromptImage]:

@@ -5,7 +5,7 @@
                    └──a session starts with these tokens───┘
 
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
-(a *replay log*), which a replaced later stage may need. Afterwards its caches are kept, and are found by the tokens alone. The log
+(a *replay log*), which a replaced later stage may need. Afterwards its caches are kept, and are found by tokens and salt. The log
 is kept only if the pipeline broke, or if the session ended while it was resumed.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
 caches are valid up to the first token that differs. Caches that cannot be truncated are valid up to their latest snapshot
@@ -110,6 +110,7 @@ class Trace:
     lookup: DiskLookup | None = None
     """From its recall until it computes, if it may be restored from disk."""
     images: Sequence[PromptImage] = ()
+    salt: str = ""
 
     def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
         """Add those that it wants."""
@@ -135,6 +136,7 @@ class KeptCaches(Generic[_Cache]):
     """The session had not ended, and its origin may be about to reopen it."""
     snapshots: dict[int, Snapshot] = field(default_factory=dict[int, Snapshot])
     """By position, the most valuable first."""
+    salt: str = ""
 
     @property
     def size_bytes(self) -> int:
@@ -170,7 +172,7 @@ class KeptCaches(Generic[_Cache]):
     def copy(self) -> KeptCaches[_Cache]:
         """A copy that can be changed. Both share the arrays until one of them changes."""
         log = self.log.copy() if self.log else None
-        return KeptCaches(list(self.tokens), self.caches.copy(), log, snapshots=dict(self.snapshots))
+        return KeptCaches(list(self.tokens), self.caches.copy(), log, snapshots=dict(self.snapshots), salt=self.salt)
 
 
 def _up_to(snapshots: Mapping[int, Snapshot], length: int) -> dict[int, Snapshot]:
@@ -230,6 +232,10 @@ class SessionTable(Generic[_Cache]):
         """The entries of the prefix cache."""
         return tuple(self._kept)
 
+    def entries_with(self, salt: str) -> list[KeptCaches[_Cache]]:
+        """The entries that a session with this salt may use."""
+        return [kept for kept in self._kept if kept.salt == salt]
+
     @property
     def size_bytes(self) -> int:
         """Size of the prefix cache, all snapshots and all replay logs."""
@@ -281,6 +287,7 @@ class SessionTable(Generic[_Cache]):
                 wanted_snapshots=start.snapshots,
                 stores_cache=start.stores_cache,
                 images=start.images,
+                salt=start.cache_salt,
             )
 
     def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
@@ -294,14 +301,14 @@ class SessionTable(Generic[_Cache]):
         if trace.is_cleared and not is_interrupted:
             return
         log = trace.log if is_interrupted or trace.promised else None  # later stages may be behind
-        kept = KeptCaches(trace.tokens, caches, log, is_interrupted, trace.snapshots)
-        for other in () if is_interrupted else self._kept:
+        kept = KeptCaches(trace.tokens, caches, log, is_interrupted, trace.snapshots, trace.salt)
+        for other in () if is_interrupted else self.entries_with(trace.salt):
             if other.usable_length(kept.tokens) == len(kept.tokens):  # the new ones would add nothing
                 other.absorb(kept)
                 self._kept.remove(other)
                 self._kept.append(other)
                 return
-        for other in list(self._kept):
+        for other in self.entries_with(trace.salt):
             if not other.is_interrupted and kept.usable_length(other.tokens) == len(other.tokens):
                 kept.absorb(other)
                 self._kept.remove(other)
@@ -329,30 +336,30 @@ class SessionTable(Generic[_Cache]):
             for kept in self._kept:
                 kept.is_interrupted = False
 
-    def usable_length(self, tokens: Sequence[int]) -> int:
+    def usable_length(self, tokens: Sequence[int], salt: str = "") -> int:
         """For how many of `tokens` a session would get a cache hit."""
         ids = list(tokens)
-        return max((kept.usable_length(ids) for kept in self._kept), default=0)
+        return max((kept.usable_length(ids) for kept in self.entries_with(salt)), default=0)
 
-    def shared_length(self, tokens: Sequence[int]) -> int:
+    def shared_length(self, tokens: Sequence[int], salt: str = "") -> int:
         """The longest prefix of `tokens` in any entry, even if its caches cannot go back there."""
         ids = list(tokens)
-        return max((shared_length(kept.tokens, ids) for kept in self._kept), default=0)
+        return max((shared_length(kept.tokens, ids) for kept in self.entries_with(salt)), default=0)
 
-    def snapshot_positions(self, tokens: Sequence[int]) -> tuple[int, ...]:
+    def snapshot_positions(self, tokens: Sequence[int], salt: str = "") -> tuple[int, ...]:
         """The snapshots that a session with these tokens could inherit, the most valuable first."""
         ids = list(tokens)
-        kept = self.find(ids)
+        kept = self.find(ids, salt)
         return tuple(_up_to(kept.snapshots, kept.usable_length(ids))) if kept else ()
 
-    def find(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
+    def find(self, tokens: list[int], salt: str = "") -> KeptCaches[_Cache] | None:
         """The entry that is usable for most of `tokens`, which it may exceed; None on a cache miss."""
-        best = max(self._kept, key=lambda kept: kept.usable_length(tokens), default=None)
+        best = max(self.entries_with(salt), key=lambda kept: kept.usable_length(tokens), default=None)
         return best if best and best.usable_length(tokens) else None
 
-    def recall(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
+    def recall(self, tokens: list[int], salt: str = "") -> KeptCaches[_Cache] | None:
         """As `find`, for a session that may change the entry."""
-        if (best := self.find(tokens)) is None:
+        if (best := self.find(tokens, salt)) is None:
             return None
         best.is_interrupted = False
         if best.usable_length(tokens) < len(best.tokens):

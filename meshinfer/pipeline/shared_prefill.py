@@ -86,7 +86,10 @@ class PrefillWorker:
         elif disk is None or self._stage.is_rank or not (layers and {*layers} <= {*disk.layers}):
             _fail(channel, record.session_id, NoRoom("it cannot store blocks of these layers"))
         else:
-            names, cleared_at = BlockNames(record.token_ids), disk.store.cleared_at(disk.kind.model_id)
+            names, cleared_at = (
+                BlockNames(record.token_ids, record.cache_salt),
+                disk.store.cleared_at(disk.kind.model_id),
+            )
             self._prompt = _Prompt(
                 channel, record.session_id, names, record.outline, layers, disk, BlockQueue(disk), cleared_at, deque()
             )
@@ -140,12 +143,12 @@ class PrefillWorker:
             stage.writer.flush(DISK_SECONDS)
         restorable = max(disk.store.ends(disk.kind, disk.layers, names, with_state=stage.needs_snapshots), default=0)
         stored = max(disk.store.ends(disk.kind, prompt.layers, names, with_state=False), default=0)
-        prompt.is_looked_up, shared = True, stage.sessions.shared_length(names.tokens)
+        prompt.is_looked_up, shared = True, stage.sessions.shared_length(names.tokens, names.salt)
         opened = PrefillOpened(
             prompt.session_id,
             disk.kind,
             stage.needs_snapshots,
-            cached_tokens=max(restorable, stage.sessions.usable_length(names.tokens)),
+            cached_tokens=max(restorable, stage.sessions.usable_length(names.tokens, names.salt)),
             restorable_tokens=restorable,
             stored_tokens=stored - stored % BLOCK_TOKENS,
             chunk_tokens=self._most_chunk_tokens(prompt),

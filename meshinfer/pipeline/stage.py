@@ -222,7 +222,7 @@ class PipelineStage(EngineStage):
         number, trace = self._one_session(control)
         ids = tokens.tolist()[0]
         if self._attach_from_memory(number, trace, ids) and control.looks_on_disk:
-            trace.lookup = DiskLookup(ids, len(ids) - 1)
+            trace.lookup = DiskLookup(ids, len(ids) - 1, salt=trace.salt)
         return self._report(number, trace)
 
     def read_from_disk(
@@ -310,7 +310,7 @@ class PipelineStage(EngineStage):
 
     def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> bool:
         """Give a session the longest cache hit that all tensor ranks have. Returns whether they can look on disk too."""
-        kept = self.sessions.recall(tokens)
+        kept = self.sessions.recall(tokens, trace.salt)
         usable = kept.usable_length(tokens) if kept else 0
         while kept and (allowed := hit_end(trace.images, usable)) < usable:
             usable = kept.reachable(allowed)
@@ -381,7 +381,7 @@ class PipelineStage(EngineStage):
 
     def _stored(self, lookup: DiskLookup, images: Sequence[PromptImage]) -> Stored | None:
         """What all tensor ranks can restore from their disks."""
-        own = self.reader.positions(lookup.tokens, lookup.most) if self.reader else []
+        own = self.reader.positions(lookup.tokens, lookup.most, lookup.salt) if self.reader else []
         ends = [hit_end(images, position) for position in own]
         own = [end for end in ends if end in own] if self.needs_snapshots else ends
         common: list[int] = []

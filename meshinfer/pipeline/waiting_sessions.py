@@ -72,8 +72,8 @@ class ScheduledSession:
 
     @property
     def client(self) -> tuple[str, str]:
-        """The program that asked, and the origin that it asked."""
-        return self.channel.peer, self.record.client
+        """The origin, and the program that has asked it. A client's key is one client at all origins."""
+        return "" if self.record.cache_salt else self.channel.peer, self.record.client
 
     @property
     def rank(self) -> int:

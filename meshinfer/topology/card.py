@@ -9,6 +9,7 @@ in one gossip message of at most 64 KiB.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
@@ -323,6 +324,12 @@ class NodeCard:
     """It runs extra instances of language models, and frees them. False for earlier releases, and if `instances_per_model` is 1."""
     uses_gguf_mtp: bool = field(default=False, kw_only=True)
     """As `uses_mtp`, for the heads of GGUF files. Earlier releases run heads only on MLX."""
+    changes_key: bool = field(default=False, kw_only=True)
+    """It takes the new mesh key after a removal (`wire.roster`). False for earlier releases, and in an open mesh."""
+    salts_cache: bool = field(default=False, kw_only=True)
+    """Its runners keep the prefix caches of client keys apart. Earlier releases cannot."""
+    paused: bool = field(default=False, kw_only=True)
+    """It is `draining`, but stays and serves its own clients."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
@@ -418,6 +425,11 @@ class NodeCard:
             return self.memory_free_bytes
         promised = sum(size for seat in self.seats for each, size in seat.pool_bytes if each == pool)
         return max(0, self.usable_bytes(pool) - promised)
+
+    @property
+    def emptied(self) -> NodeCard:
+        """The card with the memory of all seats counted as free."""
+        return reduce(NodeCard.with_freed, {seat.instance_id for seat in self.seats}, self)
 
     def with_freed(self, instance_id: str) -> NodeCard:
         """The card with the memory of an instance's seats counted as free, in all pools."""

@@ -151,9 +151,9 @@ class ConversationDigests:
     """Of its full blocks."""
 
     @classmethod
-    def of(cls, token_ids: Sequence[int]) -> ConversationDigests:
+    def of(cls, token_ids: Sequence[int], salt: str = "") -> ConversationDigests:
         full = min(len(token_ids) // BLOCK_TOKENS, MAX_AWAITED_BLOCKS)
-        chain = BlockNames(token_ids).chain(full * BLOCK_TOKENS) if full else ()
+        chain = BlockNames(token_ids, salt).chain(full * BLOCK_TOKENS) if full else ()
         return cls(len(token_ids), tuple(name.digest for name in chain))
 
     def full_blocks(self) -> Iterator[BlockName]:

@@ -44,6 +44,9 @@ from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PrefillChunk, Pre
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
 
+CacheSalt = Annotated[str, sized(0, 32)]
+"""Sessions share a prefix cache only if they have the same salt. Each client's key has its own."""
+
 MAX_GRAMMAR_CHARS = 2**20
 """Limit for a grammar. Those of users are shorter (`text.grammar.compiler`); calls of many tools add to them."""
 
@@ -138,6 +141,7 @@ class OpenSession:
     """Its KV cache may be written to disks. Origins of earlier releases cannot ask their clients, so they do not allow it."""
     images: PromptImages = ()
     """Those whose image ids are in `token_ids`."""
+    cache_salt: CacheSalt = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +154,7 @@ class OpenPrefill:
     first_layer: LayerIndex
     end_layer: LayerIndex
     outline: PromptOutline = PromptOutline()
+    cache_salt: CacheSalt = ""
 
 
 @dataclass(frozen=True, slots=True)

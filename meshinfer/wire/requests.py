@@ -49,6 +49,8 @@ class GenerateRequest:
     """Those whose image ids are in `prompt_ids`."""
     image_files: tuple[Image, ...] = field(default=(), repr=False)
     """One for each digest in `images`."""
+    cache_salt: str = ""
+    """It hits only the prefix cache of requests with the same salt."""
 
 
 @dataclass(frozen=True, slots=True)

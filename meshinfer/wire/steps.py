@@ -26,7 +26,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireSessionId
 from meshinfer.wire.images import PromptImages
-from meshinfer.wire.records import Position, Sampling, TokenId
+from meshinfer.wire.records import CacheSalt, Position, Sampling, TokenId
 
 CacheNumber = Annotated[int, between(0, 2**53)]
 SessionNumber = Annotated[int, between(1, 2**53)]
@@ -91,6 +91,7 @@ class SessionStart:
     stores_cache: bool = False
     """See `OpenSession`."""
     images: PromptImages = ()
+    cache_salt: CacheSalt = ""
 
 
 @dataclass(frozen=True, slots=True)

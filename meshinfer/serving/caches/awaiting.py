@@ -48,6 +48,7 @@ class BlockWaits:
         waiting: Callable[[], None],
         *,
         has_moved: bool = False,
+        salt: str = "",
     ) -> None:
         """Wait for the blocks of a session that is about to open. `before` is the instance that it ran on, if any.
 
@@ -65,7 +66,7 @@ class BlockWaits:
         seats = _new_seats(before.placement, placement) if before else fetching
         if seats:
             awaited: Awaited = "resumed" if before or has_moved else "prompt"
-            settled |= await self._wait(placement, seats, awaited, ConversationDigests.of(token_ids), waiting)
+            settled |= await self._wait(placement, seats, awaited, ConversationDigests.of(token_ids, salt), waiting)
 
     async def for_move(self, old: Placement, new: Placement) -> None:
         """Wait until the new seats of `new` have the conversations in use, while `old` still serves."""

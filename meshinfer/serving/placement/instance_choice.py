@@ -150,34 +150,36 @@ class WarmInstances:
         self._instances: OrderedDict[int, tuple[InstanceId, ...]] = OrderedDict()
         """Keyed by the digest of a prompt prefix, least recently used first. The latest instance of each is its last."""
 
-    def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
+    def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId, salt: str = "") -> None:
         """Call this when `instance_id` has prefilled these tokens."""
-        for prefix in _prefixes(model_id, token_ids):
+        for prefix in _prefixes(model_id, token_ids, salt):
             others = (each for each in self._instances.get(prefix, ()) if each != instance_id)
             self._instances[prefix] = (*others, instance_id)
             self._instances.move_to_end(prefix)
         while len(self._instances) > MOST_BLOCKS:
             self._instances.popitem(last=False)
 
-    def find(self, model_id: ModelId, token_ids: Sequence[int]) -> InstanceId | None:
+    def find(self, model_id: ModelId, token_ids: Sequence[int], salt: str = "") -> InstanceId | None:
         """The instance that has prefilled the longest prefix of these tokens."""
         found = None
-        for prefix in _prefixes(model_id, token_ids):
+        for prefix in _prefixes(model_id, token_ids, salt):
             if prefix not in self._instances:
                 break
             found = self._instances[prefix][-1]
         return found
 
-    def cached_tokens(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId | None = None) -> int:
+    def cached_tokens(
+        self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId | None = None, salt: str = ""
+    ) -> int:
         """The longest prefix of these tokens that an instance has computed, in whole blocks. None stands for any instance."""
-        holders = (self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids))
+        holders = (self._instances.get(prefix, ()) for prefix in _prefixes(model_id, token_ids, salt))
         held = (instance_id in each if instance_id else bool(each) for each in holders)
         return BLOCK_TOKENS * sum(takewhile(bool, held))
 
 
-def _prefixes(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:
+def _prefixes(model_id: ModelId, token_ids: Sequence[int], salt: str) -> Iterator[int]:
     """A digest of each prefix that consists of whole blocks, the shortest first."""
-    digest = hash(model_id)
+    digest = hash((model_id, salt))
     for start in range(0, len(token_ids) - BLOCK_TOKENS + 1, BLOCK_TOKENS):
         digest = hash((digest, *token_ids[start : start + BLOCK_TOKENS]))
         yield digest

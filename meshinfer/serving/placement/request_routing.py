@@ -308,7 +308,7 @@ class RequestRouting:
         request = routed.request
         if isinstance(target, Plan) or not request.shares_caches:
             return 0
-        return self.warm.cached_tokens(request.model_id, request.prompt_ids, target.instance_id)
+        return self.warm.cached_tokens(request.model_id, request.prompt_ids, target.instance_id, request.cache_salt)
 
     def _leaders(self, routed: RoutedRequest, placement: Placement) -> dict[RoutedRequest, int]:
         """The older requests at an instance whose blocks this one can read, each with the length of the common prefix."""
@@ -318,6 +318,7 @@ class RequestRouting:
             each: _common_tokens(each.request.prompt_ids, own.prompt_ids)
             for each in takewhile(lambda each: each is not routed, self._requests)
             if (each.request.model_id, each.node_ids) == (own.model_id, placement.node_ids)
+            if each.request.cache_salt == own.cache_salt
             if stores and own.shares_caches and each.request.shares_caches and each.request.stores_cache
         }
 

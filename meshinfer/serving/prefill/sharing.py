@@ -147,7 +147,9 @@ class SharedPrefill:
         while planned := await self._plan(instance):
             query, plan = planned
             self._runs += 1
-            stages = PrefillStages(self._sharing.calls, instance, plan, self._request.prompt_ids[: self._end])
+            stages = PrefillStages(
+                self._sharing.calls, instance, plan, self._request.prompt_ids[: self._end], self._request.cache_salt
+            )
             try:
                 await self._run_plan(stages, instance, query, plan, progress)
             except StageFailed as failure:

@@ -69,8 +69,10 @@ class PrefillCalls:
 class PrefillStages:
     """The runners of one plan. Its async methods raise StageFailed; `close` must follow in any case."""
 
-    def __init__(self, calls: PrefillCalls, instance: Instance, plan: PrefillPlan, token_ids: Sequence[int]) -> None:
-        self._calls, self._instance, self._plan, self._names = calls, instance, plan, BlockNames(token_ids)
+    def __init__(
+        self, calls: PrefillCalls, instance: Instance, plan: PrefillPlan, token_ids: Sequence[int], salt: str = ""
+    ) -> None:
+        self._calls, self._instance, self._plan, self._names = calls, instance, plan, BlockNames(token_ids, salt)
         self._seats, self._last = plan.placement.seats, len(plan.helpers)
         self.session_id = SessionId(uuid.uuid4().hex)
         self.opened: dict[int, PrefillOpened] = {}
@@ -127,7 +129,7 @@ class PrefillStages:
             instance = Instance(runner.instance_id, runner.epoch, runner.placement, "ready", 1.0, (None,))
         channels = self._channels[stage] = await self._calls.channels.get(instance)
         self._records[stage] = channels.ask(
-            OpenPrefill(self.session_id, tuple(self._names.tokens), seat.start, seat.end, outline)
+            OpenPrefill(self.session_id, tuple(self._names.tokens), seat.start, seat.end, outline, self._names.salt)
         )
         if not isinstance(opened := await self._receive(stage), PrefillOpened):
             raise ProtocolError(type(opened).__name__, expected="PrefillOpened")

@@ -188,7 +188,7 @@ class Answering:
         begun = Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None
         if grown and not begun:
             begun = Begun(grown.placement.model_digest, attempts.least_tokens, grown)
-        warm = self.warm_instances.find(request.model_id, request.prompt_ids)
+        warm = self.warm_instances.find(request.model_id, request.prompt_ids, request.cache_salt)
         instance = await self.planner.ready_instance(
             request.model_id, request.workload, self._waiting, avoid, attempts.least_tokens, begun, warm
         )
@@ -227,10 +227,15 @@ class Answering:
                 return False
         await self._await_blocks(instance)
         if self._prefill and not emitted:
-            cached_tokens = self.warm_instances.cached_tokens(request.model_id, request.prompt_ids)
+            cached_tokens = self.warm_instances.cached_tokens(
+                request.model_id, request.prompt_ids, salt=request.cache_salt
+            )
             await self._prefill.run(instance, cached_tokens, self._prefilled)
         token_log.instance = instance
         channels = await self.channels.get(instance)
+        cards = self.this_node.mesh.topology().by_id
+        # A runner of an earlier release would ignore the salt.
+        has_own_cache = all(node in cards and cards[node].salts_cache for node in instance.placement.node_ids)
         session = OpenSession(
             session_id=request.session_id,
             instance_id=instance.instance_id,
@@ -242,12 +247,13 @@ class Answering:
             sampling=request.sampling,
             resumed=attempts.is_interrupted or emitted > 0,
             has_grammar=bool(request.grammar),
-            shares_caches=request.shares_caches,
+            shares_caches=request.shares_caches and (has_own_cache or not request.cache_salt),
             guesses=request.guesses,
             client=request.client,
             outline=request.outline,
             stores_cache=self._stores_cache(),
             images=request.images,
+            cache_salt=request.cache_salt,
         )
         attempts.is_at_pool_end = ended = False
         try:
@@ -276,17 +282,22 @@ class Answering:
     def _remember_prefix(self, instance: Instance) -> None:
         if self.request.shares_caches:
             token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
-            self.warm_instances.remember(self.request.model_id, token_ids, instance.instance_id)
+            self.warm_instances.remember(
+                self.request.model_id, token_ids, instance.instance_id, self.request.cache_salt
+            )
 
     async def _await_blocks(self, instance: Instance) -> None:
         """Wait while its seats fetch this conversation's KV cache from other nodes, if that is faster than computing it."""
         request, token_log = self.request, self.attempts.log
         if self.waits is not None and request.shares_caches and request.stores_cache:
             waiting = partial(self._waiting, Waiting("repairing" if self.attempts.is_interrupted else "prefill", 0.0))
-            cached = partial(self.warm_instances.cached_tokens, request.model_id, request.prompt_ids)
+            cached = partial(
+                self.warm_instances.cached_tokens, request.model_id, request.prompt_ids, salt=request.cache_salt
+            )
             has_moved = cached() >= cached(instance.instance_id) + BLOCK_TOKENS
+            token_ids = (*request.prompt_ids, *token_log.emitted)
             await self.waits.for_session(
-                instance, (*request.prompt_ids, *token_log.emitted), token_log.instance, waiting, has_moved=has_moved
+                instance, token_ids, token_log.instance, waiting, has_moved=has_moved, salt=request.cache_salt
             )
 
     def _stores_cache(self) -> bool:
