@@ -24,6 +24,7 @@ from meshinfer.agent_parts import AgentParts, AgentSetup
 from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.auth import is_loopback
+from meshinfer.api.tls import ApiCertificate
 from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import NodeId
@@ -54,6 +55,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import dialable_hosts, port_of
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.transport.invitation import stored_addresses
+from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.mesh_key import OwnMesh, remember
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 
@@ -91,6 +93,8 @@ class Started:
     models: tuple[str, ...]
     further_gpus: tuple[str, ...] = ()
     """This machine's other GPUs, each of which has a node of its own."""
+    https_url: str = ""
+    """The API for other machines, if it has a certificate. `api_url` then serves only this machine."""
 
 
 async def run_agent(
@@ -129,6 +133,7 @@ async def run_agent(
     os.environ[PREFILL_VARIABLE] = settings.prefill_activations
     warnings = RecentWarnings()
     with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:
+        certificate = await trio.to_thread.run_sync(ApiCertificate.of, settings)
         setup = await AgentSetup.measure(settings, on_step, further)
         agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
         mesh = agent.network.mesh
@@ -143,12 +148,12 @@ async def run_agent(
                 await agent.hardware.devices.wait_until_listed()
                 async with trio.open_nursery() as http:
                     close = trio.Event()
-                    api_url = await _start_api(agent, http, listener, close)
+                    urls = await _start_api(agent, http, listener, close, certificate)
                     await trio.to_thread.run_sync(remember, settings.home, setup.membership)
                     # What exists now stays: each full garbage collection would stop the event loop for 40 ms longer.
                     gc.freeze()
                     nursery.start_soon(collect_when_calm, name="garbage")
-                    on_started(_started(agent, api_url))
+                    on_started(_started(agent, *urls))
                     await _start_tokenizers(agent, nursery)
                     if on_change is not None:
                         nursery.start_soon(_report_changes, mesh, on_change, name="changes")
@@ -167,7 +172,7 @@ async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     start(agent.hardware.run, name="hardware")
     await nursery.start(network.transport.run, name="transport")
     await nursery.start(mesh.run, name="mesh")
-    start(_follow_invitations, mesh, settings, agent.setup.membership, name="invitations")
+    start(_follow_invitations, mesh, settings, agent.setup.membership, network.keyring, name="invitations")
     start(agent.serving.run, name="serving")
     start(agent.pulls.run, name="pulls")
     start(agent.spreading.run, name="shares")
@@ -192,16 +197,26 @@ async def _start_further_nodes(agent: AgentParts, nursery: trio.Nursery) -> None
     await wait_for_nodes(len(setup.other_gpus), transport.node_id, agent.network.mesh.topology)
 
 
-async def _start_api(agent: AgentParts, nursery: trio.Nursery, listener: socket.socket, close: trio.Event) -> str:
-    """Serve HTTP until `close` is set. Returns the URL, which the card and the home get too."""
+async def _start_api(
+    agent: AgentParts,
+    nursery: trio.Nursery,
+    listener: socket.socket,
+    close: trio.Event,
+    certificate: ApiCertificate | None,
+) -> tuple[str, str]:
+    """Serve HTTP until `close` is set. Returns the URL, which the home gets too, and that of HTTPS if there is one."""
     app = make_app(agent.backend, agent.setup.settings, agent.library)
-    api: ApiAddress = await nursery.start(partial(serve, app, listener, stop=close), name="http")
+    api: ApiAddress = await nursery.start(
+        partial(serve, app, listener, stop=close, certificate=certificate), name="http"
+    )
     # Clients cannot dial a wildcard address, so announce the address of an interface.
     for host in dialable_hosts((api.host,), include_loopback=False)[:1]:
         api = replace(api, host=host)
-    agent.network.own_card.update(api_url="" if is_loopback(api.host) else api.url)
+    https_url = replace(api, host=certificate.host or api.host).url.replace("http", "https", 1) if certificate else ""
+    public_url = https_url or api.url
+    agent.network.own_card.update(api_url="" if is_loopback(api.host) or len(public_url) > 128 else public_url)
     note_api(agent.setup.settings.home, api.url)
-    return api.url
+    return api.url, https_url
 
 
 async def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
@@ -210,7 +225,7 @@ async def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
     nursery.start_soon(load_tokenizers_ahead, this_node, directory, agent.library.load_ahead, name="tokenizers")
 
 
-def _started(agent: AgentParts, api_url: str) -> Started:
+def _started(agent: AgentParts, api_url: str, https_url: str) -> Started:
     setup, transport = agent.setup, agent.network.transport
     return Started(
         node_id=transport.node_id,
@@ -224,14 +239,15 @@ def _started(agent: AgentParts, api_url: str) -> Started:
         accelerator=setup.machine.accelerator,
         models=tuple(model.model_id for model in agent.store.held()),
         further_gpus=tuple(str(share.gpu) for share in setup.other_gpus),
+        https_url=https_url,
     )
 
 
-async def _follow_invitations(mesh: Mesh, settings: Settings, membership: OwnMesh) -> None:
+async def _follow_invitations(mesh: Mesh, settings: Settings, membership: OwnMesh, keyring: Keyring) -> None:
     """Pass on the addresses that came with the join code, and those that `meshinfer join` stores at any time."""
     known = None
     while True:
-        stored = await trio.to_thread.run_sync(stored_addresses, settings.home, membership.key.mesh_id)
+        stored = await trio.to_thread.run_sync(stored_addresses, settings.home, keyring.current.mesh_id)
         if stored != known:
             addresses, _ = known = stored
             mesh.invite(dict.fromkeys((*membership.addresses, *addresses)))

@@ -23,6 +23,7 @@ from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
+from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.models.deletion import TEXT_DIRECTORY
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -49,6 +50,7 @@ from meshinfer.system.power import battery
 from meshinfer.text.text_process import TextProcesses
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.certificates import make_certificate
+from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import OwnMesh, load_or_make
 from meshinfer.transport.origin_channel import open_origin_channel
@@ -56,6 +58,7 @@ from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.router import Router
 from meshinfer.transport.shared_port import SharedPort
 from meshinfer.wire.messages import HubModel, ModelInfo
+from meshinfer.wire.roster import Roster
 
 DIAL_SECONDS = 4.5
 """Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
@@ -108,7 +111,7 @@ class AgentNetwork:
 
     def __init__(self, setup: AgentSetup, store: ModelStore, parts: PartStore) -> None:
         settings, key = setup.settings, setup.membership.key
-        self.shared_port = SharedPort()
+        self.shared_port, self.keyring = SharedPort(), Keyring(key)
         self.transport = Libp2pTransport(
             Libp2pSettings(
                 home=settings.home,
@@ -118,7 +121,13 @@ class AgentNetwork:
                 include_loopback=settings.loopback,
             ),
             self.shared_port,
+            self.keyring,
         )
+        self.roster = None
+        """None: the mesh is open."""
+        if setup.join_code:
+            roster = setup.membership.roster or Roster(setup.join_code)
+            self.roster = RosterKeeper(self.transport, self.keyring, settings.home, roster)
         card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
         main_node_id = setup.further.main_node_id if setup.further else ""
         self.own_card = OwnCard(
@@ -135,8 +144,8 @@ class AgentNetwork:
             settings.probe_bytes_per_hour,
             checks_lan=not settings.listen_host.startswith("127."),
         )
-        router = Router(self.transport, self.shared_port, key)
-        self.mesh = Mesh(self.transport, self.own_card, mesh_settings, random.Random(), probes, router)  # noqa: S311 - spreads retries
+        router = Router(self.transport, self.shared_port, self.keyring)
+        self.mesh = Mesh(self.transport, self.own_card, mesh_settings, random.Random(), probes, router, self.roster)  # noqa: S311 - spreads retries
         self.right_of_way = RightOfWay()
 
     def members(self) -> tuple[MemberEntry, ...]:
@@ -220,6 +229,8 @@ class AgentParts:
             was_away=mesh.was_away,
             save_setting=save_setting,
             read_battery=battery,
+            is_removed=mesh.is_removed,
+            earlier_mesh_ids=tuple(key.mesh_id for key in setup.membership.earlier_keys),
         )
         self.serving = serving = Serving.of(this_node)
 
@@ -240,6 +251,7 @@ class AgentParts:
             files=files,
             deletions=self.deletions,
             followed=self.followed,
+            roster=network.roster,
         )
 
         self.texts = TextProcesses()

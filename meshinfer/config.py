@@ -152,6 +152,17 @@ class Settings:
         ),
     )
     """Allow an address other than loopback without a key. For trusted networks only."""
+    tls_cert: Path | None = _setting(
+        None,
+        kw_only=True,
+        aliases=("tls_certificate",),
+        flag=SettingFlag(_API, "Serve HTTPS with this certificate, in PEM.", metavar="FILE"),
+    )
+    """The API's certificate in PEM, followed by its chain. Other machines must then use HTTPS. It is read again when it changes."""
+    tls_key: Path | None = _setting(
+        None, kw_only=True, flag=SettingFlag(_API, "The private key of --tls-cert.", metavar="FILE")
+    )
+    """The private key of `tls_cert` in PEM, unless that file has it too."""
     allow_origins: tuple[str, ...] = _setting(
         (),
         flag=SettingFlag(

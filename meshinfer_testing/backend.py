@@ -11,9 +11,10 @@ Not modelled: memory that changes over time, changing links, longer prefill for 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -46,6 +47,7 @@ from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
+from meshinfer.wire.roster import Member, Roster
 from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 MODEL_ID = ModelId("fake/tiny")
@@ -78,6 +80,43 @@ class Script:
     """The phase in the heartbeats of `pace`."""
     waits_for: str = ""
     """The node that those heartbeats name."""
+
+
+@dataclass
+class FakePause:
+    """Implements `api.backend.NodePause`."""
+
+    until: float = 0.0
+    needed_by: list[ModelId] = field(default_factory=list[ModelId])
+    handed_over: list[NodeId] = field(default_factory=list[NodeId])
+
+    @property
+    def is_paused(self) -> bool:
+        return time.time() < self.until
+
+    async def pause(self, seconds: float) -> None:
+        self.until = time.time() + seconds
+
+    async def resume(self) -> None:
+        self.until = 0.0
+
+    async def ask_to_hand_over(self, node: NodeId) -> None:
+        self.handed_over.append(node)
+
+    async def models_needing(self, machine: NodeId) -> list[ModelId]:
+        del machine
+        return self.needed_by
+
+
+@dataclass
+class FakeRoster:
+    """Implements `api.backend.MeshRoster`."""
+
+    roster: Roster
+
+    async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]:
+        self.roster = replace(self.roster.without(nodes), code="new")
+        return frozenset(each.node_id for each in self.roster.members if each.changes_key) & {*NODE_IDS}
 
 
 class FakeBackend:
@@ -114,6 +153,9 @@ class FakeBackend:
         """Its `run` has to run for pulls."""
         self.cache = FakeCaches(self, directory)
         self.registry = ModelRegistry()
+        self.pausing = FakePause()
+        members = (Member(card.node_id, card.name, changes_key=True) for card in self._topology.nodes)
+        self.roster: FakeRoster | None = FakeRoster(Roster("first", tuple(members)))
 
     # --- state of the mesh ----------------------------------------------------------------------
 

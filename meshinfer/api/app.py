@@ -28,11 +28,14 @@ from meshinfer.api.admin.events import EventsApi
 from meshinfer.api.admin.health import HealthApi
 from meshinfer.api.admin.instances import ControlApi
 from meshinfer.api.admin.invitation import InvitationApi
+from meshinfer.api.admin.keys import KeysApi
+from meshinfer.api.admin.members import MembersApi
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
-from meshinfer.api.auth import Guard, require_key
+from meshinfer.api.auth import Guard, is_open, require_key
 from meshinfer.api.backend import Backend
+from meshinfer.api.client_keys import closed_to_clients
 from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.inference import InferenceApi
 from meshinfer.api.models import ModelsApi
@@ -42,7 +45,9 @@ from meshinfer.api.page import PageApi
 from meshinfer.api.routing import Paths, error_response, not_found, options_response, wrong_method
 from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
 from meshinfer.api.sign_in import SignInApi
+from meshinfer.api.spec.endpoints import description_of
 from meshinfer.api.spec.openapi import DescribingApi
+from meshinfer.api.tls import ApiCertificate, https_only
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
 from meshinfer.system import sockets
@@ -97,17 +102,22 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *HealthApi(backend, metrics).routes(),
         *EventsApi(backend, recent, key_needed=needs_key).routes(),
         *InvitationApi(backend, settings).routes(),
-        *SignInApi(settings).routes(),
+        *KeysApi(backend).routes(),
+        *MembersApi(backend).routes(),
+        *SignInApi(settings, backend.registry).routes(),
         *DescribingApi(needs_key=needs_key).routes(),
         *PageApi().routes(),
     ]
+    for each in routes:
+        if not (description_of(each.endpoint).for_clients or is_open(each.path)):
+            each.app = closed_to_clients(each.app)
     handlers: dict[Any, Callable[[Request, Exception], Awaitable[Response]]] = {
         MeshinferError: _handle_error,
         HTTPException: _handle_http_exception,
         Exception: _handle_bug,
     }
     inner = Starlette(routes=routes, exception_handlers=handlers)
-    return Guard(Paths(_Counted(inner, routes, metrics)), settings, new_request_id=partial(secrets.token_hex, 16))
+    return Guard(Paths(_Counted(inner, routes, metrics)), settings, partial(secrets.token_hex, 16), backend.registry)
 
 
 async def serve(
@@ -116,11 +126,12 @@ async def serve(
     *,
     stop: trio.Event | None = None,
     patience_seconds: float = PATIENCE_SECONDS,
+    certificate: ApiCertificate | None = None,
     task_status: trio.TaskStatus[ApiAddress] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` on the socket from `listen` until the task is cancelled or `stop` is set.
 
-    After `stop`, open responses have GRACE_SECONDS to finish.
+    After `stop`, open responses have GRACE_SECONDS to finish. With a `certificate`, other machines must use HTTPS.
     """
     host, port = listener.getsockname()[:2]
     config = Config()
@@ -139,7 +150,8 @@ async def serve(
     taken = trio.SocketListener(trio.socket.from_stdlib_socket(socket.socket(fileno=listener.detach())))
     async with taken:
         task_status.started(ApiAddress(host, port))
-        await serve_connections(app, config, taken, stop, patience_seconds)
+        app, tls = (https_only(app), certificate.context) if certificate else (app, None)
+        await serve_connections(app, config, taken, stop, patience_seconds, tls)
 
 
 def listen(settings: Settings) -> socket.socket:

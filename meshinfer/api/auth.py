@@ -15,6 +15,8 @@ Any web page can make its visitor's browser send requests to `http://127.0.0.1:5
 - On loopback, the `Host` header must name this machine or be allowed by the operator. Otherwise a page could point its
   own domain to 127.0.0.1 (DNS rebinding) and have the same origin.
 
+A client's key (`client_keys`) is a right key on every node, with fewer rights. A removed one is refused everywhere.
+
 A request with the right key in a header passes all three: no page can make a browser add it. A browser does add the cookie,
 so that only counts for this machine's own addresses and for the one at which the browser signed in (`sign_in`).
 """
@@ -30,6 +32,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshinfer.api.client_keys import KEY_PREFIX, ClientKey, hash_of, valid_keys
 from meshinfer.api.cors import (
     AllowedOrigins,
     forwarded,
@@ -46,6 +49,8 @@ from meshinfer.api.routing import error_response
 from meshinfer.api.sign_in import SignInCookies
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
+from meshinfer.serving.model_files.registry import ModelRegistry
+from meshinfer.wire.model_records import CLIENT_KEY
 
 _log = logging.getLogger("meshinfer.http")
 
@@ -83,9 +88,16 @@ def require_key(settings: Settings) -> None:
 class Guard:
     """ASGI middleware that assigns request ids and rejects clients that may not use the API."""
 
-    def __init__(self, app: ASGIApp, settings: Settings, new_request_id: Callable[[], str]) -> None:
-        """Raises BadInput if the API needs a key (see `require_key`), or an allowed origin or host is invalid."""
+    def __init__(
+        self, app: ASGIApp, settings: Settings, new_request_id: Callable[[], str], registry: ModelRegistry | None = None
+    ) -> None:
+        """`registry` has the keys of clients.
+
+        Raises:
+            BadInput: the API needs a key (see `require_key`), or an allowed origin or host is invalid.
+        """
         require_key(settings)
+        self._registry = registry or ModelRegistry()
         self._app = app
         self._loopback = is_loopback(settings.api_host)
         self._key = settings.api_key.encode()
@@ -101,8 +113,14 @@ class Guard:
         if scope["type"] == "lifespan":
             return await self._app(scope, receive, send)
         request_id = self._new_request_id()
-        scope.setdefault("state", {})["request_id"] = request_id
         request = Headers(scope=scope)
+        client = self._client(request)
+        # A copy, because the requests of one connection share the state.
+        scope["state"] = {
+            **scope.get("state", {}),
+            "request_id": request_id,
+            "client_key_id": client.key_id if client else "",
+        }
         method = scope.get("method", "")
         # A preflight never has the key. An app with a wrong key may read that it is wrong.
         any_origin = bool(self._key) and (is_preflight(method, request) or self._is_judged_by_key(request))
@@ -132,17 +150,36 @@ class Guard:
         """The error for a request that is rejected; None if it is allowed."""
         if self._has_key(headers):
             return None
+        if client := self._offered_client(headers):
+            return None if client.name or is_open(path) else _no_key()
         if not self._needs_key:
             return self._wrong_host(headers) or self._wrong_origin(headers)
         if is_open(path):  # under any name, because a proxy may serve the form for the key
             return None if _is_same_origin(headers) else self._wrong_origin(headers)
-        if not self._cookies.is_signed_in(headers):
+        client = self._client(headers)
+        if not self._cookies.is_signed_in(headers) or (client and not client.name):
             lacks_only_key = _offered_keys(headers) or _is_same_origin(headers)
             return _no_key() if lacks_only_key else self._wrong_origin(headers) or _no_key()
         host, origin = host_name(headers.get("host", "")), headers.get("origin", "").lower()
         if not self._cookies.is_signed_in(headers, at=host) and (error := self._wrong_host(headers)):
             return error
         return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
+
+    def _client(self, headers: Headers) -> ClientKey | None:
+        """The client's key in the headers or behind the cookie. None if there is none, or the owner's key too."""
+        if self._has_key(headers):
+            return None
+        if (offered := self._offered_client(headers)) or not self._needs_key:
+            return offered
+        if not (key_id := self._cookies.client_key_id(headers)):
+            return None
+        keys = map(ClientKey.of, valid_keys(self._registry.records))
+        return next((each for each in keys if each.key_id == key_id), ClientKey(key_id, ""))
+
+    def _offered_client(self, headers: Headers) -> ClientKey | None:
+        hashes = (hash_of(key) for key in _offered_keys(headers) if key.startswith(KEY_PREFIX))
+        found = (ClientKey.of(record) for each in hashes if (record := self._registry.find(CLIENT_KEY, each)))
+        return max(found, key=lambda each: bool(each.name), default=None)
 
     def _log_once(self, refusal: str) -> None:
         """Log a rejection, once: browsers and desktop apps do not show its text to their users."""
@@ -184,7 +221,9 @@ class Guard:
         return any(hmac.compare_digest(key.encode("latin-1", "replace"), self._key) for key in _offered_keys(headers))
 
     def _is_judged_by_key(self, headers: Headers) -> bool:
-        return bool(_offered_keys(headers)) if self._needs_key else self._has_key(headers)
+        if self._needs_key:
+            return bool(_offered_keys(headers))
+        return self._has_key(headers) or self._offered_client(headers) is not None
 
 
 def _offered_keys(headers: Headers) -> list[str]:

@@ -24,6 +24,7 @@ from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
+from meshinfer.wire.roster import Roster
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +108,27 @@ class MeshCaches(Protocol):
     async def switch_node(self, *, on: bool) -> CacheReports: ...
 
 
+class MeshRoster(Protocol):
+    """The members of the mesh. `mesh.roster_keeper.RosterKeeper` describes it."""
+
+    @property
+    def roster(self) -> Roster: ...
+    async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]: ...
+
+
+class NodePause(Protocol):
+    """The pause of this node. `serving.pausing.Pausing` describes it."""
+
+    @property
+    def until(self) -> float: ...
+    @property
+    def is_paused(self) -> bool: ...
+    async def pause(self, seconds: float) -> None: ...
+    async def resume(self) -> None: ...
+    async def ask_to_hand_over(self, node: NodeId) -> None: ...
+    async def models_needing(self, machine: NodeId) -> list[ModelId]: ...
+
+
 class Backend(Protocol):
     """What the HTTP API needs from the agent. Errors are `MeshinferError`s."""
 
@@ -168,8 +190,16 @@ class Backend(Protocol):
 
     @property
     def registry(self) -> ModelRegistry:
-        """The names, settings and deletions of the mesh's models."""
+        """The names, settings and deletions of the mesh's models, and the keys of its clients."""
         ...
+
+    @property
+    def roster(self) -> MeshRoster | None:
+        """None if the mesh is open."""
+        ...
+
+    @property
+    def pausing(self) -> NodePause: ...
 
     async def cancel_pull(self, model_id: ModelId, node_id: NodeId) -> bool:
         """End the pull of a model on any node. False if its agent runs none."""

@@ -256,6 +256,8 @@ class RequestFacts:
     """The name of the model as the client wrote it. The body has the id if the name was resolved against this mesh's models."""
     own_name: str = ""
     """`model` if that is an own model. Responses then have it in place of the id of its weights."""
+    client_key_id: str = ""
+    """Empty if the request has the owner's rights."""
 
 
 Adapter = Callable[[Mapping[str, Any], RequestFacts], tuple[GenerationInput, Dialect]]

@@ -4,7 +4,7 @@
 |--------------------------|--------|-----------------------------------------|
 | bad_input and subclasses | 400    | change the request                      |
 | invalid_api_key          | 401    | send the key                            |
-| forbidden                | 403    | use the right address                   |
+| forbidden                | 403    | use another address or key              |
 | model_not_found, instance_not_found, not_found | 404 | request another one        |
 | method_not_allowed       | 405    | use one of `Allow`                      |
 | refused                  | 409    | check the state of the mesh             |
@@ -73,7 +73,7 @@ class NotAllowed(MeshinferError):
 
 
 class Forbidden(MeshinferError):
-    """A browser sent this request for a web page of another origin."""
+    """A browser sent this request for a web page of another origin, or the client lacks the right."""
 
     code = "forbidden"
 

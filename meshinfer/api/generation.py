@@ -24,6 +24,7 @@ from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.call_stream import until_broken_call
+from meshinfer.api.client_keys import require_share
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
@@ -287,6 +288,7 @@ class Generation:
                 shares_caches=ask.exact_prompt is None or ask.exact_prompt.uses_mesh,
                 guesses=ask.exact_prompt is None or ask.exact_prompt.guesses,
                 client=self.client,
+                cache_salt=self.progress.client_key_id,
                 outline=prompt.outline,
                 stores_cache=self.stores_cache,
                 images=prompt.images,
@@ -413,7 +415,7 @@ class InFlight:
         """Register the request while it runs.
 
         Raises:
-            QueueFull: its sessions would exceed the limit.
+            QueueFull: its sessions would exceed the limit, or the share of its key.
         """
         if self.sessions + generation.concurrent_sessions > self.limit:
             raise QueueFull(
@@ -421,6 +423,10 @@ class InFlight:
                 expected=f"at most {self.limit} at once",
                 do="try again in a moment, or ask another node",
             )
+        if key_id := generation.progress.client_key_id:
+            own = (each for each in self._by_id.values() if each.progress.client_key_id == key_id)
+            held = sum(each.concurrent_sessions for each in own)
+            require_share(held, generation.concurrent_sessions, self.limit - self.sessions)
         self._by_id[request_id] = generation
         try:
             with self._recent.follow(generation.progress):

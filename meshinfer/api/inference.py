@@ -20,6 +20,7 @@ from meshinfer.api.admin.recent_requests import RecentRequests, client_key, clie
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
+from meshinfer.api.client_keys import client_key_id, needs_owner
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.errors import NotFound
@@ -35,6 +36,7 @@ from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
+from meshinfer.api.spec.endpoints import described
 from meshinfer.api.tokenize import TokenisingApi
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import SessionId
@@ -105,11 +107,16 @@ class InferenceApi:
                 names_in(self._backend).require_usable(name, meant)
             body = {**given, "model": _for_adapter(name, meant)} if meant else given
             request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
-            facts = RequestFacts(request_id, int(time.time()), as_delta, name, name if meant and meant.own else "")
+            own_name, key_id = name if meant and meant.own else "", client_key_id(request)
+            facts = RequestFacts(request_id, int(time.time()), as_delta, name, own_name, key_id)
             if is_whole and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
                 ask, dialect = adapt(body, facts)
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
                 ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
+            if key_id:
+                if ask.unload:
+                    raise needs_owner("unload a model")
+                ask = replace(ask, keep_alive_seconds=None)  # apps send one with every request
             if meant:
                 ask = replace(ask, model_id=meant.model_id)
                 await self._provide(meant, ask)
@@ -124,7 +131,7 @@ class InferenceApi:
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
             generation.progress.client = client_name(program)
-            generation.client = client_key(request)
+            generation.client, generation.progress.client_key_id = client_key(request), key_id
             # Codex recognises a full context only in `response.failed`; other clients expect the status.
             is_codex = path == "/v1/responses" and "codex" in f"{program} {request.headers.get('originator')}".lower()
             return GenerationResponse(
@@ -140,13 +147,14 @@ class InferenceApi:
         elif not (ask.unload and ask.max_new_tokens == 0):
             await taken(self._backend, meant)
 
+    @described(for_clients=True)
     async def _cancel(self, request: Request) -> Response:
         """Cancel all choices of a request, by the id of its response or its x-request-id header."""
         named = request.path_params["request_id"]
         match = _REQUEST_ID.fullmatch(named)
         cancelled = False
-        if match:
-            generation = self._in_flight.find(match[1])
+        generation, key_id = match and self._in_flight.find(match[1]), client_key_id(request)
+        if match and (not key_id or (generation and generation.progress.client_key_id == key_id)):
             for session_id in generation.session_ids if generation else (SessionId(match[1]),):
                 cancelled = await self._backend.cancel(session_id) or cancelled
         if not cancelled:

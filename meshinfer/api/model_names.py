@@ -27,7 +27,7 @@ from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import NAMED_MODELS, held_named, parse_model_name
 from meshinfer.models.ollama_names import LATEST, ollama_id
 from meshinfer.models.sources.other_stores import FoundModel
-from meshinfer.wire.model_records import DELETION, OWN, PULLED, UNLISTED, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import CLIENT_KEY, DELETION, OWN, PULLED, UNLISTED, ModelRecord, ModelSettings
 
 MAX_NAME_CHARACTERS = 256
 
@@ -69,7 +69,7 @@ class ModelNames:
 
     def __init__(self, held: Iterable[str], records: Iterable[ModelRecord] = ()) -> None:
         self.held = [ModelId(each) for each in dict.fromkeys(held)]
-        self.records = sorted(records, key=lambda each: each.slot)
+        self.records = sorted((each for each in records if each.kind != CLIENT_KEY), key=lambda each: each.slot)
         self._by_slot = {each.slot: each for each in self.records}
 
     def exact(self, name: str) -> MeantModel | None:

@@ -16,6 +16,9 @@ ahead.
 from __future__ import annotations
 
 import logging
+import socket
+import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -80,6 +83,7 @@ HANDLING_SECONDS = 0.5
 MAX_HEADERS = 1024
 """Limit for an HTTP/1.1 request. This many pause the event loop of a slow machine for 20 ms. Other servers allow about 100."""
 _PIECE_BYTES = 16 * 1024
+_TLS_HANDSHAKE = b"\x16"
 
 
 class PatientStream(trio.abc.HalfCloseableStream):
@@ -89,8 +93,23 @@ class PatientStream(trio.abc.HalfCloseableStream):
         self.socket = stream.socket
         """Hypercorn reads both addresses from it."""
         self.patience_seconds = patience_seconds
-        self._stream = stream
+        self._stream: trio.SocketStream | trio.SSLStream[trio.SocketStream] = stream
         self._writing = trio.CancelScope()
+
+    @property
+    def is_tls(self) -> bool:
+        return isinstance(self._stream, trio.SSLStream)
+
+    async def start_tls(self, context: Callable[[], ssl.SSLContext]) -> None:
+        """Do the handshake if the client begins with one. Raises OSError if that fails or takes too long."""
+        assert isinstance(self._stream, trio.SocketStream)
+        try:
+            with trio.fail_after(self.patience_seconds):
+                if await self.socket.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE:
+                    self._stream = trio.SSLStream(self._stream, context(), server_side=True, https_compatible=True)
+                    await self._stream.do_handshake()
+        except (trio.TooSlowError, trio.BrokenResourceError) as error:
+            raise OSError("no TLS handshake") from error
 
     def hurry(self) -> None:
         """Reduce the limit to LAST_SECONDS, also for the current write."""
@@ -113,10 +132,12 @@ class PatientStream(trio.abc.HalfCloseableStream):
         return await self._stream.receive_some(max_bytes)
 
     async def send_eof(self) -> None:
-        await self._stream.send_eof()
+        if isinstance(self._stream, trio.SocketStream):  # TLS cannot close one direction
+            await self._stream.send_eof()
 
     async def aclose(self) -> None:
-        await self._stream.aclose()
+        with trio.move_on_after(LAST_SECONDS):
+            await self._stream.aclose()
 
     def _drop(self) -> None:
         """Close the connection with a reset, so that the kernel discards unsent data instead of keeping it."""
@@ -211,7 +232,7 @@ class _Connection(TCPServer):
             async with TaskGroup() as tasks:
                 self._task_group = tasks
                 common = (self.app, self.config, self.context, tasks, ConnectionState(self.state))
-                self.protocol = _Protocol(*common, False, client, server, self.protocol_send)
+                self.protocol = _Protocol(*common, self.stream.is_tls, client, server, self.protocol_send)
                 self.protocol.patience_seconds = self.stream.patience_seconds
                 await self.idle_task.restart(tasks, self._idle_timeout)
                 await self._read_data()
@@ -251,8 +272,12 @@ async def serve_connections(
     listener: trio.SocketListener,
     stop: trio.Event,
     patience_seconds: float = PATIENCE_SECONDS,
+    tls: Callable[[], ssl.SSLContext] | None = None,
 ) -> None:
-    """Serve until the task is cancelled or `stop` is set. Then responses have `config.graceful_timeout` left."""
+    """Serve until the task is cancelled or `stop` is set. Then responses have `config.graceful_timeout` left.
+
+    `tls` gives the context for a client that begins with a TLS handshake.
+    """
     context, turns = WorkerContext(None), Turns()
     wrapped = ASGIWrapper(app)  # pyright: ignore[reportArgumentType] - hypercorn has its own types for ASGI
 
@@ -263,12 +288,16 @@ async def serve_connections(
             nursery.start_soon(_hurry_when_cancelled, patient)
             try:
                 await turns.wait()
+                if tls:
+                    await patient.start_tls(tls)
                 connection = _Connection(wrapped, config, context, ConnectionState({}), patient)  # pyright: ignore[reportArgumentType] - it only uses what this stream has
                 connection.turns = turns
                 try:
                     await connection
                 finally:
                     vars(connection).clear()  # its parts refer to it: only a garbage collection would free it
+            except OSError as error:  # such as a client that does not trust the certificate
+                _log.debug("a connection ended early: %r", error.__cause__ or error)
             except Exception:  # noqa: BLE001 - a bug must only end this connection
                 _log.exception("a connection failed")
             nursery.cancel_scope.cancel()

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from meshinfer.api.admin.recent_warnings import Warned
-from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, ModelEntry, RunnerEntry
+from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, MeshRoster, ModelEntry, NodePause, RunnerEntry
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.models.found_descriptions import FoundDescription
@@ -52,10 +52,12 @@ class ServingBackend:
         files: ModelFiles | None = None,
         deletions: ModelDeletions | None = None,
         followed: FollowedModels | None = None,
+        roster: MeshRoster | None = None,
     ) -> None:
         """Without `pulls`, models are only copied from other nodes; without `remove_model`, none is removed; without
         `remote_pulls`, pulls of other nodes are not cancelled; without `deletions`, other nodes keep their copies. Without
-        `files` and `followed`, the models of other programs are neither described nor followed.
+        `files` and `followed`, the models of other programs are neither described nor followed. `roster` has the
+        current code, and replaces `join_code`.
         """
         self._serving = serving
         self._this_node = serving.this_node
@@ -66,6 +68,7 @@ class ServingBackend:
         self._files, self._deletions, self._followed = files, deletions, followed
         self.pulls = pulls or Pulls(self._copy)
         self.registry = serving.registry or ModelRegistry()
+        self.roster = roster
 
     @property
     def node_id(self) -> NodeId:
@@ -75,6 +78,11 @@ class ServingBackend:
     def cache(self) -> MeshCaches:
         assert self._serving.cache is not None
         return self._serving.cache
+
+    @property
+    def pausing(self) -> NodePause:
+        assert self._serving.pausing is not None
+        return self._serving.pausing
 
     def topology(self) -> Topology:
         return self._this_node.mesh.topology()
@@ -133,6 +141,8 @@ class ServingBackend:
         members, awaited = {each.node_id: each for each in self._members()}, self._waits.awaited()
         absences = self._waits.absences()
         for node, away in absences.absent.items():
+            if away.card.paused and node in self.topology().by_id:
+                continue
             # Membership knows only neighbours, and forgets them after ten minutes.
             if node in awaited or (node in members and members[node].state == "dead"):
                 entry = members.get(node) or MemberEntry(node, "", "dead", "no node reaches it", away.since)
@@ -144,7 +154,7 @@ class ServingBackend:
         return self._warnings()
 
     def join_code(self) -> str | None:
-        return self._join_code
+        return self.roster.roster.code if self.roster else self._join_code
 
     async def model_card(self, model_id: ModelId) -> ModelCard:
         try:

@@ -1,6 +1,6 @@
 """Signing in to the page: a browser sends the API key once and then holds a cookie.
 
-    POST /page/sign-in  {"key": "…"}     the API key, typed into the form
+    POST /page/sign-in  {"key": "…"}     the API key or a client's key, from the form or from a QR code
     POST /page/sign-in  {"link": "…"}    the secret of the one-time link that `meshinfer up` prints
     POST /page/sign-out
 
@@ -14,6 +14,8 @@ Behind a proxy, `Host` and `Origin` name an address that the node does not know.
 the two with which its browser proved the key, and counts for those, but for no other foreign ones:
 
     TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
+
+The token of a client has the id of its key. It is signed for another purpose, so that earlier releases reject it.
 """
 
 from __future__ import annotations
@@ -30,10 +32,13 @@ from starlette.responses import Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.body import read_json_object
+from meshinfer.api.client_keys import ClientKey, hash_of
 from meshinfer.api.cors import forwarded, host_name, own_origins
 from meshinfer.api.errors import NotAllowed
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.config import Settings
+from meshinfer.serving.model_files.registry import ModelRegistry
+from meshinfer.wire.model_records import CLIENT_KEY
 
 SIGN_IN_PATH = "/page/sign-in"
 COOKIE_SECONDS = 30 * 86400
@@ -53,9 +58,9 @@ class SignInCookies:
         # Browsers share cookies between all ports of a host, so nodes with different keys need different names.
         self.cookie_name = f"meshinfer-{self._sign('name')[:8]}"
 
-    def new_cookie(self, *addresses: str) -> str:
+    def new_cookie(self, *addresses: str, client_key_id: str = "") -> str:
         """`addresses` are the host name and the origin at which the browser signs in."""
-        token = self._make("cookie", COOKIE_SECONDS)
+        token = self._make("client cookie" if client_key_id else "cookie", COOKIE_SECONDS, client_key_id)
         return "~".join((token, *(self._sign(f"address {token} {address}") for address in addresses)))
 
     def is_signed_in(self, headers: Headers, at: str | None = None) -> bool:
@@ -65,12 +70,20 @@ class SignInCookies:
         """
         if headers.get("sec-fetch-site", "same-origin") not in {"same-origin", "none"}:
             return False
-        # `http.cookies` would drop all cookies if another app of this host has set one with JSON in it.
-        token, *addresses = cookie_parser(headers.get("cookie", "")).get(self.cookie_name, "").split("~")
-        if not self._is_valid("cookie", token):
+        token, *addresses = self._cookie(headers)
+        if not (self._is_valid("cookie", token) or self._is_valid("client cookie", token)):
             return False
         wanted = self._sign(f"address {token} {at}").encode()
         return at is None or any(hmac.compare_digest(address.encode(), wanted) for address in addresses)
+
+    def client_key_id(self, headers: Headers) -> str:
+        """The id of the client's key with which the cookie was made. Empty for any other request."""
+        token, *_ = self._cookie(headers)
+        return token.split(".")[3] if self._is_valid("client cookie", token) else ""
+
+    def _cookie(self, headers: Headers) -> list[str]:
+        # `http.cookies` would drop all cookies if another app of this host has set one with JSON in it.
+        return cookie_parser(headers.get("cookie", "")).get(self.cookie_name, "").split("~")
 
     def new_link(self) -> str:
         """The secret of a link that signs one browser in."""
@@ -84,8 +97,8 @@ class SignInCookies:
         self._used_links.add(link)
         return True
 
-    def _make(self, purpose: str, seconds: int) -> str:
-        facts = f"{int(self._now())}.{seconds}.{secrets.token_hex(8)}"
+    def _make(self, purpose: str, seconds: int, client_key_id: str = "") -> str:
+        facts = f"{int(self._now())}.{seconds}.{secrets.token_hex(8)}.{client_key_id}".removesuffix(".")
         return f"{facts}.{self._sign(f'{purpose} {facts}')}"
 
     def _is_valid(self, purpose: str, token: str, since: float = 0.0) -> bool:
@@ -107,13 +120,14 @@ class _SignInBody(TypedDict, total=False):
 class SignInApi(Endpoints):
     """The routes with which a browser signs in and out."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, registry: ModelRegistry | None = None) -> None:
+        self._registry = registry or ModelRegistry()
         self._key = settings.api_key.encode()
         self._cookies = SignInCookies(settings.api_key)
 
     @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
     async def _sign_in(self, request: Request) -> Response:
-        """Sign a browser in, with the API key or the secret of a one-time link."""
+        """Sign a browser in, with the API key, a client's key or the secret of a one-time link."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
         key, link = str(body.get("key", "")), str(body.get("link", ""))
         if link and not self._cookies.use_link(link):
@@ -122,9 +136,14 @@ class SignInApi(Endpoints):
                 expected="a link that `meshinfer up` printed less than an hour ago",
                 do="type the API key, or start the node again for a new link",
             )
+        key_id = ""
         if not link and not hmac.compare_digest(key.encode(), self._key):
-            raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
-        cookie = self._cookies.new_cookie(host_name(request.headers.get("host", "")), _page_origin(request))
+            record = self._registry.find(CLIENT_KEY, hash_of(key.strip()))
+            if record is None or not record.label:
+                raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
+            key_id = ClientKey.of(record).key_id
+        host = host_name(request.headers.get("host", ""))
+        cookie = self._cookies.new_cookie(host, _page_origin(request), client_key_id=key_id)
         return self._with_cookie(request, cookie, COOKIE_SECONDS)
 
     @route("POST", "/page/sign-out", status=204, media_types=())

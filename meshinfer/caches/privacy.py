@@ -81,13 +81,16 @@ class CachePrivacy:
         home: keeps the rules.
         limits: of the node's settings. `enabled` is the node's own switch.
         mesh_id: rules of another mesh are dropped, so that a laptop that joins clears nothing here. Empty: not known.
+        earlier_ids: of the same mesh, from before removals.
     """
 
-    def __init__(self, store: BlockStore, home: Path, limits: CacheLimits, mesh_id: str = "") -> None:
+    def __init__(
+        self, store: BlockStore, home: Path, limits: CacheLimits, mesh_id: str = "", earlier_ids: tuple[str, ...] = ()
+    ) -> None:
         self._store, self._path, self._limits = store, home / FILE_NAME, limits
         stored = self._read()
         self._mesh_id = mesh_id or stored.mesh_id
-        self.rules = stored.rules if stored.mesh_id in {"", self._mesh_id} else CacheRules()
+        self.rules = stored.rules if stored.mesh_id in {"", self._mesh_id, *earlier_ids} else CacheRules()
         """They change only after the store has followed them."""
         self._freed_bytes = 0
 

@@ -94,7 +94,7 @@ def client_options(url: str, api_key: str) -> dict[str, Any]:
 
 
 def _verification(url: str) -> ssl.SSLContext | bool:
-    """An agent has HTTPS only behind a reverse proxy. Loading the trust store would slow down all other commands."""
+    """Only for HTTPS, because loading the trust store would slow down all other commands."""
     try:
         return trust_store() if url.casefold().startswith("https:") else True
     except OSError as error:
@@ -118,9 +118,14 @@ def post(url: str, api_key: str, path: str, body: Any) -> Any:
 
 def post_and_wait(url: str, api_key: str, path: str, body: Any) -> Any:
     """As `post`, without a time limit: embeddings are not streamed, and the agent ends a request that stalls."""
+    return request_and_wait(url, api_key, "POST", path, body)
+
+
+def request_and_wait(url: str, api_key: str, method: str, path: str, body: Any = None) -> Any:
+    """Send a request whose time the agent limits, and return the JSON of the response. Raises the same errors as `get`."""
     import httpx
 
-    return _request(url, api_key, "POST", path, json=body, timeout=httpx.Timeout(None, connect=_CONNECT_SECONDS))
+    return _request(url, api_key, method, path, json=body, timeout=httpx.Timeout(None, connect=_CONNECT_SECONDS))
 
 
 def put(url: str, api_key: str, path: str, body: Any) -> Any:

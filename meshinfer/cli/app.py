@@ -16,9 +16,11 @@ from meshinfer.cli import (
     extras,
     inventory,
     join,
+    keys,
     launch,
     leave,
     load,
+    members,
     models,
     own_models,
     plan,
@@ -48,13 +50,17 @@ COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("download", "get", "fetch", "install", "add", "import"), "pull MODEL"),
     **dict.fromkeys(("copy", "alias", "tag", "rename", "mv"), "cp MODEL"),
     "model": "models list",
-    **dict.fromkeys(("remove", "delete", "uninstall"), "rm MODEL"),
+    **dict.fromkeys(("delete", "uninstall"), "rm MODEL"),
+    **dict.fromkeys(("kick", "ban", "revoke", "evict"), "remove NODE"),
+    **dict.fromkeys(("suspend", "drain", "cordon"), "pause"),
+    **dict.fromkeys(("unpause", "continue", "uncordon"), "resume"),
     **dict.fromkeys(("nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
     **dict.fromkeys(("server", "start", "daemon", "agent", "api", "node"), "up"),
     **dict.fromkeys(("settings", "configure", "set"), "config"),
     **dict.fromkeys(("kill", "quit", "exit", "shutdown", "down"), "leave"),
     **dict.fromkeys(("pair", "login", "signin"), "join CODE"),
-    **dict.fromkeys(("code", "token", "key"), "invite"),
+    **dict.fromkeys(("code", "token"), "invite"),
+    "key": "keys",
     **dict.fromkeys(("benchmark", "measure"), "bench MODEL"),
     **dict.fromkeys(("preview", "place"), "plan MODEL"),
     "help": "--help",
@@ -180,6 +186,8 @@ app.command(rich_help_panel="This node")(up.up)
 app.command("serve", rich_help_panel="This node", help="The same as `up`.")(up.up)
 app.command(rich_help_panel="This node")(leave.leave)
 app.command(rich_help_panel="This node")(leave.restart)
+app.command(rich_help_panel="This node")(members.pause)
+app.command(rich_help_panel="This node")(members.resume)
 app.command(rich_help_panel="This node")(join.join)
 app.command(rich_help_panel="This node")(join.invite)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
@@ -197,6 +205,10 @@ app.command(rich_help_panel="The mesh")(bench)
 app.command(rich_help_panel="The mesh")(load.load)
 app.command(rich_help_panel="The mesh")(unload.unload)
 app.add_typer(cache.app, name="cache", cls=_Cache, rich_help_panel="The mesh")
+keys.app.command("ls", hidden=True)(keys.list_keys)
+keys.app.command("rm", hidden=True)(keys.remove)
+app.add_typer(keys.app, name="keys", cls=_Group, rich_help_panel="The mesh")
+app.command(rich_help_panel="The mesh")(members.remove)
 app.command(rich_help_panel="Other")(simulate.simulate)
 app.command(rich_help_panel="Other")(version.version)
 

@@ -141,7 +141,7 @@ def _coding_model(url: str, api_key: str, context_tokens: int, instead_of: str =
         nodes = get(url, api_key, "/topology")["nodes"].values()
     except MeshinferError:  # advice must not prevent the start
         return None
-    memory_bytes = sum(node["memory_bytes"] for node in nodes if not node["leaving"])
+    memory_bytes = sum(node["memory_bytes"] for node in nodes if not (node["leaving"] or node.get("paused")))
     for alias, cache_kib in _CODING_MODELS.items():
         needed_bytes = FORMS[alias][0].size_bytes * _MEMORY_PER_FILE_BYTE + cache_kib * 1024 * context_tokens
         if needed_bytes <= memory_bytes and alias != alias_of(instead_of):

@@ -93,7 +93,7 @@ def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[
     return {
         node_id: (node["name"], max(0, node["memory_bytes"] - settings.runner_overhead_bytes))
         for node_id, node in nodes.items()
-        if not node["leaving"]
+        if not (node["leaving"] or node.get("paused"))
     }
 
 

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("meshinfer.cli.up")
 
-_NEWS = frozenset((log.name, "meshinfer.serving.machine.facts", "meshinfer.serving.model_files.files"))
+_NEWS = frozenset(
+    (log.name, "meshinfer.mesh.roster_keeper", "meshinfer.serving.machine.facts", "meshinfer.serving.model_files.files")
+)
 """Loggers whose information is for users: what changes in the mesh, and what takes long."""
 
 
@@ -93,8 +95,10 @@ def show_started(started: Started, settings: Settings, *, as_json: bool) -> None
         return
     table = Table.grid(padding=(0, 2))
     table.add_row(Text("Node", style="dim"), Text.assemble(started.name, (f"  {started.node_id}", "dim")))
-    table.add_row(Text("Page", style="dim"), started.api_url)
-    table.add_row(Text("API", style="dim"), f"{started.api_url}/v1")
+    table.add_row(Text("Page", style="dim"), url := started.https_url or started.api_url)
+    table.add_row(Text("API", style="dim"), f"{url}/v1")
+    if started.https_url:
+        table.add_row("", Text.assemble(f"{started.api_url}/v1", ("  from this machine only", "dim")))
     table.add_row(Text("Memory", style="dim"), f"{format_bytes(started.memory_usable_bytes)} on {started.accelerator}")
     for gpu in started.further_gpus:
         table.add_row("", Text.assemble(f"and {gpu}", ("  as a further node", "dim")))
@@ -119,7 +123,7 @@ def show_started(started: Started, settings: Settings, *, as_json: bool) -> None
         print_invitation(started.join_code, inviting_addresses(started.addresses))
     if settings.api_key and not settings.api_without_key and out.is_terminal:  # the link is a secret, too
         out.print()
-        print_sign_in_link(started.api_url, settings.api_key)
+        print_sign_in_link(url, settings.api_key)
     out.print()
     commands = f"meshinfer status{option}, meshinfer run MODEL{option}"
     out.print(f"Press Ctrl-C to end this node. In another terminal: {commands}", style="dim", soft_wrap=True)

@@ -44,6 +44,9 @@ class AddressBook:
             rest = {other: known for other, known in self._entries.items() if other != node}
             self._entries = dict(list({node: kept, **rest}.items())[:MAX_NODES])
 
+    def forget(self, node: NodeId) -> None:
+        self._entries = {other: known for other, known in self._entries.items() if other != node}
+
     @property
     def is_saved(self) -> bool:
         return self._entries == self._saved

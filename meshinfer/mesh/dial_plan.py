@@ -94,6 +94,9 @@ class DialPlan:
             if self._own > node:
                 self._back_offs[address] = _BackOff(now, now + COURTESY_SECONDS)
 
+    def forget(self, node: NodeId) -> None:
+        self._addresses.pop(node, None)
+
     def invite(self, addresses: Iterable[str]) -> None:
         """Dial these addresses in turn, from now on, while no connected node has one of them."""
         own_addresses = set(self._own_addresses())

@@ -21,7 +21,7 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal
 
@@ -31,6 +31,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.responder import Announced, Responder, can_be_used, why_unheard
+from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.system.power import suspended_seconds
 
 log = logging.getLogger(__name__)
@@ -148,7 +149,12 @@ class Self:
     platform: str = ""
 
 
-def read_hint(own: Self, texts: dict[str, str], addresses: Iterable[str]) -> Hint | None:
+def read_hint(
+    own: Self,
+    texts: dict[str, str],
+    addresses: Iterable[str],
+    is_member: Callable[[NodeId], bool] = lambda _node: False,
+) -> Hint | None:
     """Interpret a service record; None if it is unusable. Pure, and never raises on malformed input.
 
     This node also receives its own record and recognises it by `start`. A record with our id and another `start` comes
@@ -158,6 +164,7 @@ def read_hint(own: Self, texts: dict[str, str], addresses: Iterable[str]) -> Hin
         own: this node.
         texts: the TXT record.
         addresses: `IP:port`, from the A, AAAA and SRV records.
+        is_member: a member announces another mesh if one of the two has missed a change of the key.
     """
     node_id, mesh_id = texts.get("node", ""), texts.get("mesh", "")
     if not is_node_id(node_id) or not _is_plain(mesh_id):
@@ -166,7 +173,7 @@ def read_hint(own: Self, texts: dict[str, str], addresses: Iterable[str]) -> Hin
     name = name if _is_plain(name) else node_id[-8:]
     if node_id == own.node_id and (mesh_id != own.mesh_id or texts.get("start", "").startswith(own.start)):
         return None  # our own record, perhaps from before this node joined this mesh
-    if mesh_id != own.mesh_id:
+    if mesh_id != own.mesh_id and not is_member(NodeId(node_id)):
         return AnotherMesh(mesh_id, NodeId(node_id), name)
     found = worth_dialling(addresses, ADDRESSES_PER_NODE)
     platform, start = texts.get("platform", "")[:MAX_TEXT], texts.get("start", "")[:MAX_TEXT]
@@ -199,6 +206,7 @@ class Discovery:
     _hints: deque[Hint] = field(default_factory=lambda: deque(maxlen=WAITING_HINTS))
     _other_meshes: set[str] = field(default_factory=set[str])
     _heard_itself: bool = False
+    roster: RosterKeeper | None = None
 
     async def run(self) -> None:
         """Announce and listen until cancelled."""
@@ -211,6 +219,9 @@ class Discovery:
         overslept_seconds = 0.0
         try:
             while True:
+                if self.roster and self.roster.mesh_id != self.own.mesh_id:
+                    self.own = replace(self.own, mesh_id=self.roster.mesh_id)
+                    schedule.failed()  # the record has to be announced again
                 addresses = tuple(address for address in self.addresses() if can_be_used(address))
                 suspended = suspended_seconds() + overslept_seconds
                 step = schedule.next(addresses, suspended, trio.current_time(), is_alone=self.is_alone())
@@ -252,8 +263,9 @@ class Discovery:
         """Queue a hint for the trio thread. Runs in one of zeroconf's threads."""
         if texts.get("start", "").startswith(self.own.start):
             self._heard_itself = True
-        hint = read_hint(self.own, texts, addresses)
-        if hint is None:
+        roster = self.roster
+        hint = read_hint(self.own, texts, addresses, lambda node: roster is not None and roster.is_member(node))
+        if hint is None or (isinstance(hint, AnotherMesh) and roster and roster.is_removed(hint.node_id)):
             return
         self._hints.append(hint)
         try:

@@ -114,6 +114,7 @@ class Gossip:
         neighbours: Callable[[], Collection[NodeId]],
         on_merge: Callable[[Heard, MergeResult], None],
         rng: random.Random,
+        is_removed: Callable[[NodeId], bool] = lambda _node: False,
     ) -> None:
         """
         Args:
@@ -126,7 +127,9 @@ class Gossip:
             neighbours: the nodes that can be pulled from: connected and alive.
             on_merge: called with each accepted announcement, this node's own included, and the result of merging it.
             rng: picks the neighbours to pull from.
+            is_removed: such a node's announcements are ignored. A peer that has not heard of the removal passes them on.
         """
+        self._is_removed = is_removed
         self._transport, self._own_card, self._view = transport, own_card, view
         self._links, self._asked_for, self._suspects = links, asked_for, suspects
         self._neighbours, self._on_merge, self._rng = neighbours, on_merge, rng
@@ -338,7 +341,7 @@ class Gossip:
     def _merge(self, signed: SignedAnnouncement) -> bool:
         """Validate and merge an announcement. Returns whether it was newer than the one held."""
         held = self._view.get(signed.author)
-        if held is not None and held.signed == signed:
+        if (held is not None and held.signed == signed) or self._is_removed(signed.author):
             self._stale += 1
             return False
         try:

@@ -67,6 +67,7 @@ from meshinfer.mesh.membership_events import (
 from meshinfer.mesh.neighbours import FULL_MESH_NODES, Wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import Pinger, PingerStatistics
+from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.mesh.routes import Routes, Routing
 from meshinfer.mesh.unreached import UnreachedNodes
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
@@ -156,6 +157,7 @@ class Mesh:
         rng: random.Random,
         probes: ProbeChannels | None = None,
         router: Routing | None = None,
+        roster: RosterKeeper | None = None,
     ) -> None:
         """
         Args:
@@ -165,6 +167,7 @@ class Mesh:
             rng: jitter for retries, and the choice of nodes to ask.
             probes: channels for link measurements beyond pings; None disables those.
             router: dials back and relays; None disables that.
+            roster: changes the mesh key at a removal; None for an open mesh.
 
         Raises:
             BadInput: a seed is not a valid address.
@@ -175,6 +178,7 @@ class Mesh:
         self._own = transport.node_id
         if router:
             own_card.update(routes=True)
+        self._roster = roster
         self._membership = Membership()
         self._driver = MembershipDriver(self._membership, self._perform)
         self._view = View(sign(own_card.card, (), transport.sign))
@@ -189,6 +193,7 @@ class Mesh:
             neighbours=lambda: self._membership.alive_or_suspect() & transport.peers(),
             on_merge=self._on_merge,
             rng=rng,
+            is_removed=self.is_removed,
         )
         self._indirect = IndirectProbes(
             transport, self._relays_for, self._driver.tell, rng, self._membership.extra_rtt_seconds
@@ -217,6 +222,10 @@ class Mesh:
             dial=self._connector.redial,
             on_more_to_tell=self._gossip.announce_links_soon,
         )
+        if roster:
+            own_card.update(changes_key=True)
+            roster.begin_with(self._address_book.entries())
+            roster.on_removal = self._forget
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -243,6 +252,9 @@ class Mesh:
     def hung_up(self) -> frozenset[NodeId]:
         """Members whose agent has probably ended, unlike those that sleep or have lost their network."""
         return self._membership.hung_up()
+
+    def is_removed(self, node: NodeId) -> bool:
+        return self._roster is not None and self._roster.is_removed(node)
 
     async def seek(self, node: NodeId) -> None:
         """Dial a lost node once at its likeliest address, without regard to the back-off."""
@@ -274,7 +286,7 @@ class Mesh:
                 reports[node] = MemberReport(node, self._view.name(node), "alive", "others reach it", 0.0, False)
         for member in self._membership.members():
             is_rumoured = member.node in reports and member.state in ("dead", "distant")
-            if not is_rumoured:
+            if not is_rumoured and not self.is_removed(member.node):
                 reports[member.node] = MemberReport(
                     member.node, self._view.name(member.node), member.state, member.cause, now - member.since, True
                 )
@@ -348,6 +360,8 @@ class Mesh:
                 nursery.start_soon(self._run_housekeeping, name="lifetimes")
                 nursery.start_soon(self._refresh_addresses, name="addresses")
                 nursery.start_soon(self._far_links.run, name="far links")
+                if self._roster:
+                    nursery.start_soon(self._roster.run, name="roster")
                 if self._link_prober:
                     nursery.start_soon(self._link_prober.run, name="link probes")
                 if self._settings.checks_lan:
@@ -365,6 +379,7 @@ class Mesh:
                         self._on_hint,
                         is_alone=lambda: not self._transport.peers(),
                         is_explained=lambda: self._own_card.card.warning.startswith(REFUSED),
+                        roster=self._roster,
                     )
                     nursery.start_soon(discovery.run, name="discovery")
                 task_status.started()
@@ -380,6 +395,8 @@ class Mesh:
         async for event in self._transport.events:
             match event:
                 case PeerConnected(peer):
+                    if self._roster:
+                        self._roster.connected(peer)
                     self._routes.connected(peer)
                     self._driver.tell(Connected(peer))
                     self._pinger.start(peer)
@@ -443,12 +460,23 @@ class Mesh:
                 self._driver.tell(SuspectedOurselves())
         if result in ("new", "changed") and heard.author in self._transport.peers():
             self._note_connected(heard.author)
+        if self._roster:  # also if refreshed: the card may have arrived before its author became a member
+            self._roster.describe(heard.card)
         if result != "refreshed":
             self._compare_version(heard.card)
             self._dial_plan.learn(heard.author, heard.card.addresses, trio.current_time())
             self._connector.reconsider()
             # A "refreshed" card differs only in load and ages; the next housekeeping run picks those up.
             self._topology.input_changed(substance=True)
+
+    def _forget(self, nodes: frozenset[NodeId]) -> None:
+        """These nodes are no members any more."""
+        for node in nodes:
+            self._view.forget(node, trio.current_time())
+            self._dial_plan.forget(node)
+            self._address_book.forget(node)
+        self._unreached.forget(nodes)
+        self._topology.input_changed(substance=True)
 
     def _compare_version(self, card: NodeCard) -> None:
         own, other = self._own_card.card.agent_version, card.agent_version

@@ -131,6 +131,11 @@ class View:
                 del self._expired[node]
         return gone
 
+    def forget(self, node: NodeId, now: float) -> None:
+        """Let the announcement of `node` expire now."""
+        if node in self._entries:
+            self._drop(node, now)
+
     # --- reading --------------------------------------------------------------------------------
 
     @property

@@ -321,7 +321,10 @@ def not_alive(topology: Topology, node_ids: Sequence[NodeId]) -> str:
 
 
 def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
-    """Nodes are leaving, so they cannot take part."""
+    """Nodes are leaving or paused, so they cannot take part."""
+    if all(node.paused for node in nodes):
+        are_paused = verb(nodes, "is paused", "are paused")
+        return f"{names(topology, [node.node_id for node in nodes])} {are_paused}: `meshinfer resume` there ends that."
     are_leaving = verb(nodes, "is leaving the mesh and accepts", "are leaving the mesh and accept")
     return f"{names(topology, [node.node_id for node in nodes])} {are_leaving} no new layers."
 

@@ -37,7 +37,7 @@ LONGEST_DELAY_SECONDS = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Absence:
-    """A node that does not answer, or is leaving or has left."""
+    """A node that does not answer, or is paused, leaving or has left."""
 
     card: NodeCard
     """Its last one."""
@@ -75,7 +75,10 @@ class NodeAway(NoRoom):
         since = f"{latest.time_of_day} ({format_wait(self.seconds)})"
         remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
         remedy += f"; `meshinfer pull {model_id}` gets another copy" if lacks_files else ""
-        super().__init__(f"{model_id} needs {self.names}, which {verb} been missing since {since}", do=remedy)
+        state = "missing"
+        if all(each.card.paused for each in absent):
+            state, remedy = "paused", "run `meshinfer resume` there"
+        super().__init__(f"{model_id} needs {self.names}, which {verb} been {state} since {since}", do=remedy)
 
 
 def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:

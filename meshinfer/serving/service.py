@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import trio
@@ -14,6 +15,7 @@ from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.registry import ReplicatedRegistry
+from meshinfer.serving.pausing import RESPONSES_SECONDS, Pausing
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
@@ -44,6 +46,7 @@ class Serving(NamedTuple):
     cache_sync: CacheSync | None = None
     block_waits: BlockWaits | None = None
     registry: ReplicatedRegistry | None = None
+    pausing: Pausing | None = None
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -59,7 +62,8 @@ class Serving(NamedTuple):
         demand = Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
         registry = ReplicatedRegistry(this_node)
-        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry)
+        services = seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry
+        return cls(this_node, *services, Pausing(this_node, cache))
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
@@ -81,6 +85,20 @@ class Serving(NamedTuple):
         Cancelling `patience` ends that wait: those clients get an error, and the other nodes repair the rest.
         """
         self.this_node.start_draining()
+        try:
+            with patience or trio.CancelScope() as waiting:
+                await self._hand_over(DRAIN_SECONDS, self.sessions.drain)
+            if waiting.cancelled_caught:
+                await self.sessions.drain(0.0)
+        finally:
+            await self.seats.release_all(reason)
+
+    async def _free_for_pause(self) -> None:
+        await self._hand_over(RESPONSES_SECONDS)
+        await self.seats.release_all(f"node {self.this_node.own_card().name} is paused")
+
+    async def _hand_over(self, drain_seconds: float, *beside: Callable[[], Awaitable[None]]) -> None:
+        """Move seats and blocks to other nodes. Responses on the other seats get `drain_seconds`, while `beside` runs."""
         kept: set[InstanceId] = set()
         handed_over: list[Instance] = []
         caches_deadline = trio.current_time() + CACHES_SECONDS
@@ -96,21 +114,16 @@ class Serving(NamedTuple):
                 with trio.move_on_at(caches_deadline):
                     await self.block_waits.for_leaving(old.placement, new.placement)
 
-        try:
-            with patience or trio.CancelScope() as waiting:
-                async with trio.open_nursery() as handing_over:
-                    for instance in self.this_node.instances():
-                        if self.this_node.node_id in instance.placement.node_ids and instance.state != "broken":
-                            handing_over.start_soon(hand_over, instance)
-                async with trio.open_nursery() as draining:  # in parallel, to be done within the agent's limit of 45 s
-                    draining.start_soon(self.seats.drain, kept, DRAIN_SECONDS)
-                    draining.start_soon(self.sessions.drain)
-                    for instance in handed_over:
-                        draining.start_soon(hand_over_caches, instance)
-            if waiting.cancelled_caught:
-                await self.sessions.drain(0.0)
-        finally:
-            await self.seats.release_all(reason)
+        async with trio.open_nursery() as handing_over:
+            for instance in self.this_node.instances():
+                if self.this_node.node_id in instance.placement.node_ids and instance.state != "broken":
+                    handing_over.start_soon(hand_over, instance)
+        async with trio.open_nursery() as draining:  # in parallel, to be done within the agent's limit of 45 s
+            draining.start_soon(self.seats.drain, kept, drain_seconds)
+            for task in beside:
+                draining.start_soon(task)
+            for instance in handed_over:
+                draining.start_soon(hand_over_caches, instance)
 
     async def run(self) -> None:
         """Run all services until cancelled. All runners have ended when this returns."""
@@ -126,6 +139,8 @@ class Serving(NamedTuple):
                 nursery.start_soon(self.cache.run, name="cache rules")
             if self.registry is not None:
                 nursery.start_soon(self.registry.run, name="model records")
+            if self.pausing is not None:
+                nursery.start_soon(self.pausing.run, self._free_for_pause, name="pauses")
             if self.cache_sync is not None:
                 nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")

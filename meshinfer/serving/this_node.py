@@ -126,6 +126,10 @@ class ThisNode:
     """Stores a setting for later starts. It blocks, and may raise a MeshinferError."""
     read_battery: Callable[[], Battery | None] = lambda: None
     """The state of the battery, if there is one. It blocks."""
+    is_removed: Callable[[NodeId], bool] = lambda _node: False
+    """`Mesh.is_removed`."""
+    earlier_mesh_ids: tuple[str, ...] = ()
+    """Those from before removals."""
 
     async def seat_path(
         self,
@@ -152,7 +156,7 @@ class ThisNode:
 
     def start_draining(self) -> None:
         """Announce that this node is about to leave and accepts nothing new."""
-        self.update_card(draining=True)
+        self.update_card(draining=True, paused=False)
 
     def blocked_ends(self, placement: Placement) -> frozenset[NodeId]:
         """Nodes of the first and last stage to which this node cannot open channels. It never dials the others."""
@@ -201,8 +205,13 @@ class ThisNode:
 
     @property
     def is_draining(self) -> bool:
-        """Whether this node is about to leave and accepts nothing new, as its own card says."""
+        """Whether this node accepts no new seats, as its own card says."""
         return self.own_card().draining
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether it drains because its agent is about to end. It then accepts no requests either."""
+        return self.is_draining and not self.own_card().paused
 
     def staying(self) -> frozenset[NodeId]:
         """Live members that are not about to leave; planners are elected among them."""

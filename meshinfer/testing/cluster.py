@@ -30,6 +30,7 @@ from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
+from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
@@ -45,10 +46,13 @@ from meshinfer.testing.probes import SimProbes, Truth
 from meshinfer.testing.router import SimRouter
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.placement import ChannelKind
+from meshinfer.transport.keyring import Keyring
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, WORDS_PER_CODE, load_or_make, word_list
 from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
 from meshinfer.wire.messages import ModelFile, ModelInfo
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
+from meshinfer.wire.roster import Roster
 
 WORKLOAD = Workload(context_tokens=256, concurrency=1)
 HOMES = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - a directory of our own is made in it
@@ -74,6 +78,7 @@ class SimNode:
     ended: trio.Event = field(default_factory=trio.Event)
     nursery: trio.Nursery | None = None
     """The nursery of all its tasks; None while it does not run."""
+    roster: RosterKeeper | None = None
 
     @property
     def node_id(self) -> NodeId:
@@ -121,6 +126,7 @@ class Cluster:
         settings: Mapping[str, Any] | None = None,
         mlx_channels: tuple[ChannelKind, ...] = (),
         equip: Callable[[NodeCard], NodeCard] = lambda card: card,
+        join_code: str = "",
     ) -> None:
         """
         Args:
@@ -135,7 +141,9 @@ class Cluster:
             settings: of all agents, where they differ from the defaults.
             mlx_channels: that all nodes allow.
             equip: changes the first card of each node, to give it other engines, devices or memory.
+            join_code: of the nodes that start from now on. Without it, they have no keys, and none can be removed.
         """
+        self.join_code = join_code
         self.network = SimNetwork(rng)
         self.probes = SimProbes(truth, rng) if truth else None
         self.fabric = FakeFabric(self.network, speed)
@@ -191,6 +199,7 @@ class Cluster:
             rolls_back=True,
             tensor_groups=True,
             stores_cache=True,
+            salts_cache=True,
             helps=() if self._settings.get("shared_prefill", True) else None,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
@@ -198,9 +207,10 @@ class Cluster:
         own_card = OwnCard(self._equip(card), home)
         probes = self.probes.of(transport.node_id) if self.probes else None
         mesh_settings = MeshSettings(home, "sim", seeds, discovery=False)
-        mesh = Mesh(transport, own_card, mesh_settings, self._rng, probes, SimRouter(transport))
+        roster = self._roster(transport, home) if self.join_code else None
+        mesh = Mesh(transport, own_card, mesh_settings, self._rng, probes, SimRouter(transport), roster)
         serving = self._serving(transport, mesh, own_card, home)
-        node = SimNode(name, transport, mesh, serving, home, self._clocks.get(name) or NodeClocks())
+        node = SimNode(name, transport, mesh, serving, home, self._clocks.get(name) or NodeClocks(), roster=roster)
         self.nodes.append(node)
         with node.clocks.worn():
             await self._nursery.start(self._run, node)
@@ -311,6 +321,17 @@ class Cluster:
             node.nursery = None
             node.ended.set()
 
+    def _roster(self, transport: SimTransport, home: Path) -> RosterKeeper:
+        own = load_or_make(home, environment={JOIN_CODE_VARIABLE: self.join_code})
+        transport.keyring = Keyring(own.key)
+
+        def make_code() -> str:
+            return "-".join(self._rng.choices(word_list(), k=WORDS_PER_CODE))
+
+        return RosterKeeper(
+            transport, transport.keyring, home, own.roster or Roster(self.join_code), at_once, make_code
+        )
+
     def _serving(self, transport: SimTransport, mesh: Mesh, own_card: OwnCard, home: Path) -> Serving:
         settings = Settings(home=home, **self._settings)
         is_on = self._cache_switches.get(home, settings.disk_cache and own_card.card.stores_cache)
@@ -339,6 +360,7 @@ class Cluster:
             in_thread=at_once,
             with_route=mesh.with_route,
             was_away=mesh.was_away,
+            is_removed=mesh.is_removed,
             block_store=self.fabric.block_stores[transport.node_id],
             save_setting=lambda _field, on: self._cache_switches.update({home: bool(on)}),
         )

@@ -54,6 +54,7 @@ from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from meshinfer.testing.router import SimRouter
+    from meshinfer.transport.keyring import Keyring
 
 log = logging.getLogger(__name__)
 
@@ -329,6 +330,8 @@ class SimTransport:
         self.network = network
         self.process = trio.CancelScope()
         """The simulated process. `SimNetwork.kill` ends everything that runs in this scope."""
+        self.keyring: Keyring | None = None
+        """If both ends of a connection have one, they need a common key."""
         self._node_id, self._addresses, self._mesh = node_id, addresses, mesh
         self._send_event, self._events = trio.open_memory_channel[TransportEvent](EVENT_QUEUE)
         self._handlers: dict[str, Handler] = {}
@@ -399,11 +402,15 @@ class SimTransport:
             raise PeerLost(f"{address} is this node itself", expected="another node")
         if expected is not None and acceptor.node_id != expected:
             raise PeerLost(f"{address} is node {acceptor.node_id}", expected=f"node {expected}")
-        if acceptor._mesh != self._mesh:  # noqa: SLF001 - two of a kind
+        if not self.proves_membership_to(acceptor):
             acceptor._strangers_refused += 1  # noqa: SLF001
             raise PeerLost(f"{address} is of another mesh", do="join it with its code")
         self.network.connect(self, acceptor, host)
         return acceptor.node_id
+
+    async def disconnect(self, peer: NodeId) -> None:
+        self.network.disconnect(self._node_id, peer)
+        await trio.lowlevel.checkpoint()
 
     async def call(self, peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes:
         if len(payload) > MAX_MESSAGE_BYTES:
@@ -465,6 +472,17 @@ class SimTransport:
     @property
     def _is_running(self) -> bool:
         return self.network.running(self._node_id) is self
+
+    def proves_membership_to(self, other: SimTransport) -> bool:
+        """The result of the handshake (`transport.membership_proof`)."""
+        if not (self.keyring and other.keyring):
+            return other._mesh == self._mesh
+        theirs = {key.mesh_id for key in other.keyring.keys_for(self._node_id)}
+        common = next((key for key in self.keyring.keys_for(other.node_id) if key.mesh_id in theirs), None)
+        if common:
+            self.keyring.on_proof(other.node_id, common)
+            other.keyring.on_proof(self._node_id, common)
+        return common is not None
 
     def deliver(self, event: PeerConnected | PeerDisconnected | KeyCopied) -> None:
         try:

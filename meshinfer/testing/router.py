@@ -48,6 +48,8 @@ class SimRouter:
         if other is None or not self._can_relay(relay, peer):
             await trio.sleep(ROUTE_SECONDS if other else 0)
             raise PeerLost(f"{relay} cannot relay")
+        if not self._transport.proves_membership_to(other):
+            raise PeerLost(f"{peer} is of another mesh")
         self._network.connect(self._transport, other, "", relay)
 
     async def find(self, peer: NodeId) -> NodeId | None:

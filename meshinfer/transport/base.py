@@ -105,6 +105,10 @@ class Transport(Protocol):
         """Connect to `host:port`. Raises PeerLost if `expected` is given and another node answers."""
         ...
 
+    async def disconnect(self, peer: NodeId) -> None:
+        """Close all connections to `peer`. Either side may dial again."""
+        ...
+
     async def call(self, peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes: ...
 
     def serve(self, method: str, handler: Handler) -> None:

@@ -14,13 +14,17 @@ protocol runs on the connection, each side sends two messages of fixed size over
 - The tag identifies the mesh, so that the error can tell a wrong join code from a broken program. It is as
   public as discovery's announcements.
 
-The proof takes two round trips. This node sends 45 bytes to a non-member that dials it.
+The proof takes two round trips. This node sends at most 54 bytes to a non-member that dials it.
+
+If the tags differ, one side may have missed a removal. After the hello, both then send the tags of all keys that they accept
+from this peer, and prove a common one. Earlier releases hang up instead.
 """
 
 from __future__ import annotations
 
 import secrets
 import struct
+from collections.abc import Sequence
 from typing import Literal
 
 from meshinfer.transport.calls import Stream, read_exactly
@@ -29,7 +33,7 @@ from meshinfer.transport.mesh_key import MeshKey
 VERSION = 1
 _MAGIC = b"mesh"
 _HELLO = struct.Struct(">4sB8s32s")
-_MAC_BYTES = 32
+_MAC_BYTES, _TAG_BYTES = 32, 8
 _PURPOSE = b"membership"
 
 Role = Literal["dialler", "acceptor"]
@@ -39,17 +43,22 @@ class NotProved(Exception):
     """The other side is not a member of this mesh or speaks another version. The text says which."""
 
 
-async def prove_membership(channel: Stream, key: MeshKey, role: Role, own_id: bytes, peer_id: bytes) -> None:
-    """Prove this node's membership to the peer and check the peer's. The caller sets the deadline.
+async def prove_membership(
+    channel: Stream, key: MeshKey, role: Role, own_id: bytes, peer_id: bytes, earlier: Sequence[MeshKey] = ()
+) -> MeshKey:
+    """Prove this node's membership to the peer and check the peer's. Returns the key used. The caller sets the deadline.
 
-    `own_id` and `peer_id` are libp2p peer ids as bytes; `peer_id` is the one that Noise authenticated.
+    `own_id` and `peer_id` are libp2p peer ids as bytes; `peer_id` is the one that Noise authenticated. `earlier` are
+    further keys that admit this peer.
 
     Raises:
         NotProved: the caller must refuse the peer.
     """
     own_nonce = secrets.token_bytes(32)
     await channel.write(_HELLO.pack(_MAGIC, VERSION, _tag(key), own_nonce))
-    peer_nonce = _nonce_in(await _read_exactly(channel, _HELLO.size), key)
+    peer_tag, peer_nonce = _read_hello(await _read_exactly(channel, _HELLO.size))
+    if peer_tag != _tag(key):
+        key = await _common_key(channel, (key, *earlier))
     if role == "dialler":
         transcript = (own_nonce, peer_nonce, own_id, peer_id)
         await channel.write(_mac(key, "dialler", transcript))
@@ -58,24 +67,34 @@ async def prove_membership(channel: Stream, key: MeshKey, role: Role, own_id: by
         transcript = (peer_nonce, own_nonce, peer_id, own_id)
         await _check(channel, key, "dialler", transcript)
         await channel.write(_mac(key, "acceptor", transcript))
+    return key
 
 
 def _tag(key: MeshKey) -> bytes:
-    return key.mac(b"mesh tag")[:8]
+    return key.mac(b"mesh tag")[:_TAG_BYTES]
 
 
-def _nonce_in(hello: bytes, key: MeshKey) -> bytes:
+async def _common_key(channel: Stream, keys: Sequence[MeshKey]) -> MeshKey:
+    own = {_tag(key): key for key in keys}
+    try:
+        await channel.write(bytes([len(own)]) + b"".join(own))
+        (count,) = await read_exactly(channel, 1)
+        tags = await read_exactly(channel, count * _TAG_BYTES)
+    except Exception:  # noqa: BLE001 - an earlier release has hung up, which each layer of libp2p reports differently
+        tags = b""
+    if common := own.keys() & {tags[start : start + _TAG_BYTES] for start in range(0, len(tags), _TAG_BYTES)}:
+        return own[min(common)]
+    raise NotProved("it belongs to another mesh: if the two should be one, run `meshinfer join CODE` on one of them")
+
+
+def _read_hello(hello: bytes) -> tuple[bytes, bytes]:
     magic, version, tag, nonce = _HELLO.unpack(hello)
     if magic != _MAGIC:
         raise NotProved("it does not speak meshinfer")
     if version != VERSION:
         older = "this node" if version > VERSION else "the other node"
         raise NotProved(f"it speaks version {version} of the membership proof, this node {VERSION}: update {older}")
-    if tag != _tag(key):
-        raise NotProved(
-            "it belongs to another mesh: if the two should be one, run `meshinfer join CODE` on one of them"
-        )
-    return nonce
+    return tag, nonce
 
 
 def _mac(key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> bytes:

@@ -11,6 +11,9 @@ that dialled nodes see are derived from the key; scrypt makes it slow to test gu
 The key is only used to compute MACs, each with a label for its purpose, so that a membership proof is never
 valid as a discovery beacon. It cannot be printed or pickled, and MACs are compared in constant time.
 
+**Removals** change the code (`wire.roster`). The home's roster then maps every earlier code to the current one, so a code in
+a file or a variable stays usable on the nodes that were members.
+
 **Open mesh.** Its key is a constant in this file. It uses the same protocol, and anybody can join.
 """
 
@@ -26,16 +29,19 @@ import re
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import resources
 from pathlib import Path
 from typing import Literal, NoReturn
+
+import msgspec
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.system.privacy import exposure
 from meshinfer.transport.invitation import split_invitation, store_addresses
 from meshinfer.transport.secret_files import MAX_SECRET_BYTES, read_secret, write_secret
+from meshinfer.wire.roster import MAX_EARLIER_CODES, Roster
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +49,8 @@ WORDS_PER_CODE = 6
 JOIN_CODE_VARIABLE = "MESHINFER_JOIN_CODE"
 OPEN_MESH_ID = "open"
 
-_CODE_FILE = "join-code"
+_CODE_FILE, _ROSTER_FILE = "join-code", "roster.json"
+_MAX_ROSTER_BYTES = 1024**2
 # n·r·128 bytes = 32 MiB: a small laptop can spare that at start, and it makes each guess expensive.
 _SCRYPT_N, _SCRYPT_R, _SCRYPT_P = 2**15, 8, 1
 _SALT = b"meshinfer mesh key 1"
@@ -158,6 +165,12 @@ class MeshKey:
         raise TypeError("a mesh key cannot be pickled or copied")
 
 
+@functools.lru_cache(maxsize=4 * MAX_EARLIER_CODES)
+def key_of(code: str) -> MeshKey:
+    """The key of a code in a roster. Blocks for 0.1 s the first time."""
+    return MeshKey.from_join_code(JoinCode(tuple(code.split("-"))))
+
+
 @dataclass(frozen=True, slots=True)
 class OwnMesh:
     """The mesh that this agent belongs to, and where its code came from."""
@@ -169,6 +182,9 @@ class OwnMesh:
     """made: the code is new. The caller must store it with `remember` and show it to the user."""
     addresses: tuple[str, ...] = ()
     """Those that came with the code, if it was given as an invitation."""
+    roster: Roster | None = None
+    """The stored one. None if this node has not run in this mesh yet."""
+    earlier_keys: tuple[MeshKey, ...] = ()
 
 
 def load_or_make(
@@ -185,12 +201,12 @@ def load_or_make(
     if open_mesh:
         return OwnMesh(MeshKey.open_mesh(), None, "open")
     if key_file is not None:
-        return _invited(_read_key_file(key_file), str(key_file), "file")
+        return _invited(home, _read_key_file(key_file), str(key_file), "file")
     if named := environment.get(JOIN_CODE_VARIABLE, "").strip():
-        return _invited(named, JOIN_CODE_VARIABLE, "environment")
+        return _invited(home, named, JOIN_CODE_VARIABLE, "environment")
     if (remembered := remembered_code(home)) is not None:
-        return _member(remembered, "home")
-    return _member(new_join_code(), "made")
+        return _member(home, remembered, "home")
+    return _member(home, new_join_code(), "made")
 
 
 def remember(home: Path, made: OwnMesh) -> None:
@@ -213,7 +229,7 @@ def join(home: Path, text: str) -> OwnMesh:
     """
     code = parse_join_code(text, suggest=True)
     write_secret(home / _CODE_FILE, f"{code.reveal()}\n".encode(), replace=True)
-    joined = OwnMesh(MeshKey.from_join_code(code), code, "home", split_invitation(text)[1])
+    joined = replace(_member(home, code, "home"), addresses=split_invitation(text)[1])
     if joined.addresses:
         store_addresses(home, joined.key.mesh_id, joined.addresses)
     return joined
@@ -225,17 +241,49 @@ def remembered_code(home: Path) -> JoinCode | None:
     Raises:
         BadInput: its file is damaged or can be read by others.
     """
+    code = _stored_code(home)
+    roster = code and _roster_with(home, code)
+    return JoinCode(tuple(roster.code.split("-"))) if roster else code
+
+
+def store_roster(home: Path, roster: Roster) -> None:
+    """Store `roster`, and then its code in place of an earlier one, for earlier releases. Blocks.
+
+    Raises:
+        BadInput: the home is not writable.
+    """
+    write_secret(home / _ROSTER_FILE, msgspec.json.encode(roster), replace=True)
+    with suppress(BadInput):  # the roster alone is enough
+        if roster.earlier_codes and (stored := _stored_code(home)) and stored.reveal() in roster.earlier_codes:
+            write_secret(home / _CODE_FILE, f"{roster.code}\n".encode(), replace=True)
+
+
+def _stored_code(home: Path) -> JoinCode | None:
     content = read_secret(home / _CODE_FILE)
     return None if content is None else _parse(decode_text(content), str(home / _CODE_FILE))
 
 
-def _member(code: JoinCode, source: Literal["made", "home"]) -> OwnMesh:
-    return OwnMesh(MeshKey.from_join_code(code), code, source)
+def _roster_with(home: Path, code: JoinCode) -> Roster | None:
+    """The stored roster, if `code` is its code or an earlier one."""
+    if (content := read_secret(home / _ROSTER_FILE, _MAX_ROSTER_BYTES)) is None:
+        return None
+    try:
+        roster = msgspec.json.decode(content, type=Roster)
+    except (msgspec.MsgspecError, ValueError):
+        log.warning("%s is damaged; this node gets it again from the other members", home / _ROSTER_FILE)
+        return None
+    return roster if code.reveal() in roster.codes else None
 
 
-def _invited(text: str, place: str, source: Literal["file", "environment"]) -> OwnMesh:
-    code = _parse(text, place)
-    return OwnMesh(MeshKey.from_join_code(code), code, source, split_invitation(text)[1])
+def _member(home: Path, code: JoinCode, source: Literal["made", "home", "file", "environment"]) -> OwnMesh:
+    roster = _roster_with(home, code)
+    codes = roster.codes if roster else (code.reveal(),)
+    key, *earlier = map(key_of, codes)
+    return OwnMesh(key, JoinCode(tuple(codes[0].split("-"))), source, (), roster, tuple(earlier))
+
+
+def _invited(home: Path, text: str, place: str, source: Literal["file", "environment"]) -> OwnMesh:
+    return replace(_member(home, _parse(text, place), source), addresses=split_invitation(text)[1])
 
 
 def _read_key_file(path: Path) -> str:

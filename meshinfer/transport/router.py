@@ -38,7 +38,7 @@ from meshinfer.system.sockets import listen_locally
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 from meshinfer.transport.base import Transport
 from meshinfer.transport.dialling import CONNECT_SECONDS, ROUTE_SECONDS
-from meshinfer.transport.mesh_key import MeshKey
+from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.shared_port import TOKEN_BYTES, SharedPort, duplicate, greet
 from meshinfer.transport.tls import HANDSHAKE_SECONDS, keep_alive
 from meshinfer.wire.codec import decode, encode
@@ -100,8 +100,8 @@ class _Attempt:
 class Router:
     """Connects this node to members, dials back for them, and relays between them."""
 
-    def __init__(self, transport: SocketTransport, shared_port: SharedPort, key: MeshKey) -> None:
-        self._transport, self._shared_port, self._key = transport, shared_port, key
+    def __init__(self, transport: SocketTransport, shared_port: SharedPort, keyring: Keyring) -> None:
+        self._transport, self._shared_port, self._keyring = transport, shared_port, keyring
         self._secret = secrets.token_bytes(TOKEN_BYTES)
         self._address = ""
         """Where this node's processes ask for connections; empty unless `run` runs."""
@@ -111,7 +111,8 @@ class Router:
         self._directory: Directory
         self._nursery: trio.Nursery
         self._relay: _RelayProcess
-        shared_port.own_token = self._token_of(transport.node_id)
+        self._set_own_token()
+        keyring.on_change.append(self._set_own_token)
 
     async def run(self, directory: Directory, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve this node's processes and other members until cancelled."""
@@ -154,7 +155,10 @@ class Router:
         return Route("relayed", relay) if relay else self._routes.get(peer, DIRECT)
 
     def _token_of(self, node: NodeId) -> bytes:
-        return self._key.mac(b"port", node.encode())
+        return self._keyring.current.mac(b"port", node.encode())
+
+    def _set_own_token(self) -> None:
+        self._shared_port.own_token = self._token_of(self._transport.node_id)
 
     async def _connect(self, peer: NodeId, host: str = "", *, may_relay: bool = False) -> trio.SocketStream:
         """A connection to the port of `peer`, preferably at `host`. Raises PeerLost if no route works."""

@@ -21,7 +21,7 @@ MAX_SECRET_BYTES = 4096
 """Keys and join codes take less than 100 bytes, so a larger file is not a secret of meshinfer."""
 
 
-def read_secret(path: Path) -> bytes | None:
+def read_secret(path: Path, max_bytes: int = MAX_SECRET_BYTES) -> bytes | None:
     """The content of `path`; None if the file does not exist.
 
     Raises:
@@ -43,15 +43,15 @@ def read_secret(path: Path) -> bytes | None:
                     do=f"run `{exposed.command}` if nobody else had access to this machine; else delete it, "
                     "and a new one is created",
                 )
-            content = file.read(MAX_SECRET_BYTES + 1)
+            content = file.read(max_bytes + 1)
     except FileNotFoundError:
         return None
     except OSError as error:
         raise BadInput(
             f"{path} cannot be read: {error.strerror}", do="check its path and its owner, or choose another home"
         ) from error
-    if len(content) > MAX_SECRET_BYTES:
-        raise BadInput(f"{path} is larger than {MAX_SECRET_BYTES} bytes", expected="a key", do="delete it")
+    if len(content) > max_bytes:
+        raise BadInput(f"{path} is larger than {max_bytes} bytes", expected="a key", do="delete it")
     return content
 
 

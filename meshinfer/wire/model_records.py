@@ -1,4 +1,4 @@
-"""What users have decided about models, for the whole mesh: names, settings and deletions. Pure.
+"""What users have decided for the whole mesh: the names, settings and deletions of models, and the keys of clients. Pure.
 
     kind       key          meaning
     ─────────  ───────────  ───────────────────────────────────────────────────────────────────────
@@ -6,8 +6,9 @@
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but own models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
+    client-key a SHA-256    the key with this hash belongs to the client `label` (`api.client_keys`)
 
-Of two records with the same kind and key, the later one wins. A record without a `model_id` is a tombstone.
+Of two records with the same kind and key, the later one wins. A record without `model_id` and `label` is a tombstone.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from meshinfer.base.wire_ids import OptionalModelId
 
 RECORDS = "model-records/1"
 OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
+CLIENT_KEY = "client-key"
+MAX_LABEL_CHARACTERS = 64
 
 MAX_RECORD_JSON_BYTES = 240 * 1024
 """A record must fit in one control message."""
@@ -61,6 +64,7 @@ class ModelRecord:
     at_ms: Annotated[int, between(0, 2**53)] = 0
     """Unix time, or more if the record that it replaces has a later one."""
     settings: ModelSettings = field(default_factory=ModelSettings)
+    label: Annotated[str, sized(0, MAX_LABEL_CHARACTERS)] = ""
 
     @property
     def slot(self) -> tuple[str, str]:

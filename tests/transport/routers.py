@@ -14,6 +14,7 @@ import trio
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.transport.certificates import make_certificate
+from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import MeshKey, new_join_code
 from meshinfer.transport.router import Router
@@ -34,7 +35,7 @@ class RoutedNode:
         self._nodes, self._dead_port = nodes, dead_port
         port = SharedPort()
         self.transport = Libp2pTransport(Libp2pSettings(home, key, HOST, include_loopback=True), port)
-        self.router = Router(self.transport, port, key)
+        self.router = Router(self.transport, port, Keyring(key))
         self.node_id, self.certificate = self.transport.node_id, make_certificate()
         self.admitted = SimpleQueue[SecureSocket]()
         self.listener = Listener(HOST, self.certificate, self._admit)

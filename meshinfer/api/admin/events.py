@@ -9,6 +9,8 @@ The first event has the full state. Later ones have the changes (`difference`) a
 
 Each section maps an id to a small JSON object, and only the objects that changed are sent. They contain no prompts, responses
 or secrets. Without changes, an empty event is sent every HEARTBEAT_SECONDS, so that a page notices a lost node.
+
+A client's key gets what a chat needs: the models and their instances, the names of the nodes, and its own requests.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
+from meshinfer.api.client_keys import ClientKey, client_key_id, valid_keys
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.routing import Endpoints, route
@@ -55,25 +58,25 @@ class EventsApi(Endpoints):
     def __init__(self, backend: Backend, requests: RecentRequests, *, key_needed: bool) -> None:
         self._backend, self._requests, self._key_needed = backend, requests, key_needed
 
-    @route("GET", "/events", media_types=(EVENTS,))
+    @route("GET", "/events", media_types=(EVENTS,), for_clients=True)
     async def _events(self, request: Request) -> Response:
         """The state of the mesh, then each change with its reason."""
-        del request
         headers = {"cache-control": "no-cache, no-transform", "x-accel-buffering": "no"}
-        return StreamingResponse(self._stream(), media_type=CONTENT_TYPE, headers=headers)
+        return StreamingResponse(self._stream(client_key_id(request)), media_type=CONTENT_TYPE, headers=headers)
 
-    async def _stream(self) -> AsyncGenerator[bytes]:
+    async def _stream(self, key_id: str) -> AsyncGenerator[bytes]:
         clock_offset = time.time() - trio.current_time()
         own, news = self._backend.node_id, News()
         news.own = own
         news.update(self._backend.topology(), (), trio.current_time())  # the initial state produces no notices
-        state: State = live_state(self._backend, self._requests, clock_offset)
+        state: State = live_state(self._backend, self._requests, clock_offset, key_id)
         yield data_event(
             {
                 "node_id": own,
                 "version": meshinfer.__version__,
                 "time": time.time(),
                 "key_needed": self._key_needed,
+                "is_client": bool(key_id),
                 "changed": state,
                 "gone": {},
                 "news": [],
@@ -82,9 +85,13 @@ class EventsApi(Endpoints):
         sent_at = trio.current_time()
         while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
-            before, state = state, live_state(self._backend, self._requests, clock_offset)
+            if key_id and all(
+                ClientKey.of(each).key_id != key_id for each in valid_keys(self._backend.registry.records)
+            ):
+                return
+            before, state = state, live_state(self._backend, self._requests, clock_offset, key_id)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]
-            sentences = news.update(self._backend.topology(), left, trio.current_time())
+            sentences = [] if key_id else news.update(self._backend.topology(), left, trio.current_time())
             changes = difference(before, state)
             if changes or sentences or trio.current_time() >= sent_at + HEARTBEAT_SECONDS:
                 sent_at = trio.current_time()
@@ -95,22 +102,28 @@ class EventsApi(Endpoints):
         return card is None or card.leaving
 
 
-def live_state(backend: Backend, requests: RecentRequests, clock_offset: float) -> State:
-    """`clock_offset` is Unix time minus this node's monotonic time."""
+def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, key_id: str = "") -> State:
+    """`clock_offset` is Unix time minus this node's monotonic time. `key_id` is that of a client's key."""
     topology = backend.topology()
     pinned = pinned_in(topology)
     instances = backend.instances()
     staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
+    visible = (one for one in requests.all() if key_id in {"", one.client_key_id})
+    shared: State = {
+        "instances": {one.instance_id: instance_to_json(one, topology) for one in instances},
+        "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
+        "own_models": _own_models(ModelNames((), backend.registry.records)),
+        "requests": {one.request_id: one.to_json(clock_offset) for one in visible},
+    }
+    if key_id:
+        return {"nodes": {card.node_id: {"name": card.name} for card in topology.nodes}, **shared}
     return {
         "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
-        "instances": {one.instance_id: instance_to_json(one, topology) for one in instances},
-        "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
-        "own_models": _own_models(ModelNames((), backend.registry.records)),
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings()},
-        "requests": {one.request_id: one.to_json(clock_offset) for one in requests.all()},
+        **shared,
     }
 
 

@@ -44,8 +44,7 @@ class InvitationApi(Endpoints):
         own_card = self._backend.topology().by_id.get(self._backend.node_id)
         addresses = await trio.to_thread.run_sync(inviting_addresses, own_card.addresses if own_card else ())
         invitation = format_invitation(code, addresses)
-        qr = await trio.to_thread.run_sync(segno.make_qr, f"meshinfer join {invitation}")
-        rows = ["".join("1" if dark else "0" for dark in row) for row in qr.matrix]
+        rows = await trio.to_thread.run_sync(qr_rows, f"meshinfer join {invitation}")
         installs = await trio.to_thread.run_sync(_install_commands, code)
         answer = {
             "join_code": code,
@@ -56,6 +55,11 @@ class InvitationApi(Endpoints):
             "install_commands": installs,
         }
         return JSONResponse(answer, headers={"cache-control": "no-store"})
+
+
+def qr_rows(text: str) -> list[str]:
+    """The rows of a QR code, with `1` for dark."""
+    return ["".join("1" if dark else "0" for dark in row) for row in segno.make_qr(text).matrix]
 
 
 def _install_commands(code: str) -> list[str]:

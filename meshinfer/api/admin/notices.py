@@ -57,6 +57,8 @@ class News:
             node = card.node_id
             if node not in self._cards and node != self.own:
                 yield f"{names[node]} {'is back' if node in self._lost else 'joined'}."
+            elif node in self._cards and card.paused != self._cards[node].paused:
+                yield f"{names[node]} {'is paused' if card.paused else 'has resumed'}."
             self._cards[node] = card
             self._lost.discard(node)
             self._silent_since.pop(node, None)

@@ -11,6 +11,7 @@ from typing import Any, Literal
 import trio
 from starlette.requests import Request
 
+from meshinfer.api.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
@@ -47,6 +48,8 @@ class RequestProgress:
     """As in `wire.requests.Waiting`."""
     helper_ids: tuple[NodeId, ...] = ()
     """The nodes that shared its prefill."""
+    client_key_id: str = ""
+    """Empty if it has the owner's rights."""
 
     def note(self, event: GenerateEvent) -> None:
         match event:
@@ -125,6 +128,8 @@ def client_name(user_agent: str) -> str:
 
 
 def client_key(request: Request) -> str:
-    """Identifies the client program, for fair queueing."""
+    """Identifies the client, for fair queueing: by its key, or else by its address and program."""
+    if key_id := client_key_id(request):
+        return key_id
     address = request.client.host if request.client else ""
     return digest_hex(address.encode(), request.headers.get("user-agent", "").encode(), length_bytes=8)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import wraps
 from itertools import chain
 
@@ -16,6 +18,7 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
+from meshinfer.api.client_keys import client_key_id, needs_owner, require_share
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
@@ -52,7 +55,8 @@ class EmbeddingsApi:
     ) -> None:
         self._backend, self._settings, self._recent = backend, settings, recent
         self._shared = JobResources(backend, library, metrics)
-        self._running = 0
+        self._running = Counter[str]()
+        """Requests by the id of their client's key."""
 
     def routes(self) -> list[Route]:
         return [Route(path, self._endpoint(adapt), methods=["POST"]) for path, adapt in ADAPTERS.items()]
@@ -63,7 +67,12 @@ class EmbeddingsApi:
         async def respond(request: Request) -> Response:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
             ask, write = await trio.to_thread.run_sync(adapt, given, limiter=self._shared.threads)
+            if key_id := client_key_id(request):
+                if ask.keep_alive_seconds == 0 and not ask.inputs:
+                    raise needs_owner("unload a model")
+                ask = replace(ask, keep_alive_seconds=None)
             progress = RequestProgress(request.state.request_id, await self._model_id(ask), trio.current_time())
+            progress.client_key_id = key_id
             progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
             result = await self._run_listed(ask, progress, request)
             if result is None:
@@ -94,20 +103,23 @@ class EmbeddingsApi:
 
     async def _run_listed(self, ask: EmbeddingInput, progress: RequestProgress, request: Request) -> Embedded | None:
         """Run the job as one of the recent requests. None if the client has left."""
-        if self._running >= (limit := EMBEDDINGS_PER_REQUEST * self._settings.request_queue_limit):
+        key_id, running = progress.client_key_id, self._running.total()
+        if running >= (limit := EMBEDDINGS_PER_REQUEST * self._settings.request_queue_limit):
             raise QueueFull(
-                f"this node has {self._running} running requests for embeddings",
+                f"this node has {running} running requests for embeddings",
                 expected=f"at most {limit} at once",
                 do="send more inputs in each request, or try again in a moment",
             )
-        self._running += 1
+        if key_id:
+            require_share(self._running[key_id], 1, limit - running)
+        self._running[key_id] += 1
         try:
             with self._recent.follow(progress):
                 outcome = await self._run(ask, progress, request)
                 if outcome is not None:
                     progress.end(outcome)
         finally:
-            self._running -= 1
+            self._running[key_id] -= 1
         if isinstance(outcome, MeshinferError):
             raise outcome
         return outcome

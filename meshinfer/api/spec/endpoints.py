@@ -30,6 +30,8 @@ class Description:
     """Media types of a successful response. `answer` describes only the JSON."""
     others: Mapping[int, Any] = field(default_factory=dict[int, Any])
     """The JSON of responses with another status that are not errors in the protocol's format."""
+    for_clients: bool = False
+    """Whether a client's key may use it (`api.client_keys`)."""
 
 
 def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:

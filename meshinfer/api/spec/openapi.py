@@ -50,7 +50,8 @@ _PARAMETER = re.compile(r"{(\w+)(?::\w+)?}")
 
 _ABOUT = """Every node of a mesh serves this API for every model of the mesh.
 
-In bodies, `null` means that a field is not given. Every GET route supports HEAD, too."""
+In bodies, `null` means that a field is not given. Every GET route supports HEAD, too. A client's key may use the
+routes with `x-client-keys`."""
 
 _TAGS: Mapping[str, str] = {
     **{protocol.name: protocol.about for protocol in reversed(PROTOCOLS)},
@@ -108,6 +109,7 @@ def _operation(route: Route, path: str, schemas: Schemas, error: dict[str, Any])
     }
     if is_open(path):
         operation["security"] = []
+    operation["x-client-keys"] = about.for_clients or is_open(path)
     return operation
 
 

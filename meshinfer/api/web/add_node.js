@@ -51,18 +51,18 @@ export function AddNode({ atOnce }) {
         </p>
         ${joined.length === 0 && html`<${Warnings} since=${asked.current} />`}
       </div>
-      ${invitation.qr.length > 0 && html`<${QrCode} rows=${invitation.qr} />`}
+      ${invitation.qr.length > 0 && html`<${QrCode} rows=${invitation.qr} label="QR code of the join command" />`}
     </div>`
     }
   </section>`;
 }
 
-function QrCode({ rows }) {
+export function QrCode({ rows, label }) {
   const path = rows
     .flatMap((row, y) => [...row].map((dark, x) => (dark === "1" ? `M${x + 4} ${y + 4}h1v1h-1z` : "")))
     .join("");
   const size = rows.length + 8; // scanners need four light modules on each side
-  return html`<svg class="qr" viewBox=${`0 0 ${size} ${size}`} role="img" aria-label="QR code of the join command">
+  return html`<svg class="qr" viewBox=${`0 0 ${size} ${size}`} role="img" aria-label=${label}>
     <rect width=${size} height=${size} fill="#fff" /><path d=${path} fill="#000" />
   </svg>`;
 }

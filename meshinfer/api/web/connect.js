@@ -7,6 +7,7 @@ import { CLIENTS, outputLimit } from "./clients.js";
 import { Code } from "./code.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
+import { Keys } from "./keys.js";
 import { useLive } from "./live.js";
 import { typed } from "./sign_in.js";
 
@@ -25,7 +26,7 @@ const fill = (template, values, language = "settings") =>
   template.replace(/\{(address|model|key|context|output)\}/g, (_, name) => escaped(String(values[name]), language));
 
 export function Connect({ id }) {
-  const { models: held, instances, keyNeeded } = useLive();
+  const { models: held, instances, keyNeeded, isClient, updatedAt } = useLive();
   const models = chatModels(held);
   const ids = Object.keys(models).sort();
   const [chosen, setChosen] = useState("");
@@ -48,7 +49,7 @@ export function Connect({ id }) {
   const values = { address, model, key, context, output: outputLimit(context) };
   return html`<div class="page">
     <h1>Connect</h1>
-    <${AddNode} atOnce=${id === "add"} />
+    ${!isClient && html`<${AddNode} atOnce=${id === "add"} />`}
     <section>
       <h2>Use it from your program</h2>
       <div class="row">
@@ -74,7 +75,8 @@ export function Connect({ id }) {
       </div>
       <${Code} text=${fill(template, values, language)} language=${language} />
       ${hint && html`<p>${fill(hint, { ...values, key: `'${escaped(key, shell)}'` })}</p>`}
-      ${keyNeeded && !ownKey && html`<p>Type the key that was given to <code>--api-key</code>. The node does not send it to browsers.</p>`}
+      ${keyNeeded && !ownKey && html`<p>Type the key with which you signed in. The node does not send it to browsers.</p>`}
     </section>
+    ${updatedAt > 0 && !isClient && html`<${Keys} />`}
   </div>`;
 }

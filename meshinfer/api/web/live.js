@@ -18,6 +18,7 @@ let state = {
   nodeId: "",
   version: "",
   keyNeeded: false,
+  isClient: false, // signed in with a client's key, which gets only what a chat needs
   news: [],
   nodes: {},
   links: {},
@@ -173,7 +174,7 @@ function receive(event, first) {
   const next = { updatedAt: Date.now() };
   if (state.connection !== "open") Object.assign(next, { connection: "open" });
   if (event.node_id)
-    Object.assign(next, { nodeId: event.node_id, version: event.version, keyNeeded: event.key_needed });
+    Object.assign(next, { nodeId: event.node_id, version: event.version, keyNeeded: event.key_needed, isClient: event.is_client });
   if (event.time) clockOffset = event.time - Date.now() / 1000;
   const gone = event.gone ?? {};
   const changed = event.changed ?? {};

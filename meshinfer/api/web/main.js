@@ -14,16 +14,18 @@ import { Problem } from "./problem.js";
 import { SignIn, signInByLink, signOut } from "./sign_in.js";
 
 const PANELS = {
-  chat: { label: "Chat", panel: Chat },
+  chat: { label: "Chat", panel: Chat, forClients: true },
   models: { label: "Models", panel: Models },
   mesh: { label: "Mesh", panel: Mesh },
   activity: { label: "Activity", panel: Activity },
-  connect: { label: "Connect", panel: Connect },
+  connect: { label: "Connect", panel: Connect, forClients: true },
 };
 
 function App() {
-  const [name, id] = useRoute();
-  const { connection, keyNeeded } = useLive();
+  const [wanted, id] = useRoute();
+  const { connection, keyNeeded, isClient } = useLive();
+  const panels = Object.entries(PANELS).filter(([, one]) => one.forClients || !isClient);
+  const name = panels.some(([key]) => key === wanted) ? wanted : "chat";
   const { label, panel: Panel } = PANELS[name];
   useEffect(() => {
     document.title = `${label} · meshinfer`;
@@ -34,7 +36,7 @@ function App() {
     <header class="bar">
       <a class="brand" href="#/chat"><img src="page/icon.svg" alt="" width="26" height="26" />meshinfer</a>
       <nav aria-label="Panels">
-        ${Object.entries(PANELS).map(
+        ${panels.map(
           ([key, one]) => html`<a href=${`#/${key}`} aria-current=${key === name ? "page" : null}>
             <${Icon} name=${key} /><span>${one.label}</span>
           </a>`,
@@ -71,13 +73,13 @@ const DOTS = { open: "good", connecting: "" };
 
 /** The mesh in a few words, always in sight. */
 function Status() {
-  const { nodes, connection } = useLive();
+  const { nodes, connection, isClient } = useLive();
   const cards = Object.values(nodes);
   const free = cards.reduce((sum, node) => sum + node.memory_free_bytes, 0);
   const isOpen = connection === "open";
-  return html`<a class="status" href="#/mesh">
+  return html`<a class="status" href=${isClient ? null : "#/mesh"}>
     <i class=${`dot ${DOTS[connection] ?? "bad"}`} />${isOpen ? count(cards.length, "node") : connection === "connecting" ? "connecting …" : "not connected"}
-    ${isOpen && html`<span class="only-wide"> · ${bytes(free)} free</span>`}
+    ${isOpen && !isClient && html`<span class="only-wide"> · ${bytes(free)} free</span>`}
   </a>`;
 }
 

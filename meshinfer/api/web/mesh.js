@@ -6,6 +6,7 @@ import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { Losses } from "./losses.js";
+import { Pause } from "./pause.js";
 import { Picture } from "./picture.js";
 import { Problem } from "./problem.js";
 import { Warnings } from "./warnings.js";
@@ -46,7 +47,7 @@ export function Mesh() {
               .map((id) => [id, nodes[id]])
               .map(
                 ([id, node]) => html`<tr key=${id}>
-                <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}${mixed && html` <small>${system(node)}</small>`}</th>
+                <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}${node.paused && html` <span class="tag busy">paused</span>`}${mixed && html` <small>${system(node)}</small>`}</th>
                 <td data-label="Computes on">${node.accelerator}${(node.devices ?? []).filter((device) => device.id !== "CPU").map((device) => html`<${Gpu} key=${device.id} device=${device} />`)}</td>
                 <td data-label="Memory free">${bytes(node.memory_free_bytes)} <small>of ${bytes(node.memory_bytes)}</small></td>
                 <td data-label="Other load">${percent(node.load)}</td>
@@ -58,6 +59,7 @@ export function Mesh() {
       </div>
     </section>
     <${Links} />
+    <${Pause} />
     <${Losses} />
     <${Cache} />
     <section>

@@ -35,7 +35,7 @@ function lacksMemoryForContext({ code, message }) {
 }
 
 function known({ code, message }) {
-  if (code === "no_room" && / been missing since /.test(message)) return []; // its own text names the laptop
+  if (code === "no_room" && / been (missing|paused) since /.test(message)) return []; // its own text names the laptop
   if (lacksMemoryForContext({ code, message })) return KNOWN.no_room_for_context;
   return KNOWN[code === "no_room" && /\bdisk\b/.test(message) ? "no_disk" : code] ?? [];
 }

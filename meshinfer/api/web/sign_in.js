@@ -5,18 +5,19 @@ import { html, useRef, useState } from "./html.js";
 import { reconnect } from "./live.js";
 import { Problem } from "./problem.js";
 
-const LINK = /^#sign-in=(.+)$/;
+const LINK = /^#(sign-in|key)=(.+)$/;
 
 /** The key that was typed, for the lines on the panel Connect. It stays in this tab's memory; the node never sends it. */
 export const typed = { key: "" };
 let linkProblem = null;
 
-/** Use the one-time link that `meshinfer up` prints, if the address is one. */
+/** Use the one-time link that `meshinfer up` prints, or the link of a client's key, if the address is one. */
 export async function signInByLink() {
-  const link = location.hash.match(LINK)?.[1];
-  if (!link) return;
+  const [, kind, secret] = location.hash.match(LINK) ?? [];
+  if (!secret) return;
+  if (kind === "key") typed.key = secret;
   history.replaceState(null, "", location.pathname); // so that it is not copied with the address
-  await call("POST", "page/sign-in", { link }).catch((error) => (linkProblem = error)); // the form shows it
+  await call("POST", "page/sign-in", kind === "key" ? { key: secret } : { link: secret }).catch((error) => (linkProblem = error)); // the form shows it
 }
 
 export async function signOut() {
@@ -44,7 +45,7 @@ export function SignIn({ onDone }) {
     <form class="card" onSubmit=${submit}>
       <img src="page/icon.svg" alt="" width="48" height="48" />
       <h1>Sign in to this node</h1>
-      <p>Its owner has set an API key with <code>--api-key</code>. This browser needs it once.</p>
+      <p>Type its API key, or a key that its owner has made for you. This browser needs it once.</p>
       <input class="hidden" type="text" autocomplete="username" value="meshinfer" readonly tabindex="-1" aria-hidden="true" />
       <label>API key
         <input ref=${field} type="password" autocomplete="current-password" required autofocus value=${key}

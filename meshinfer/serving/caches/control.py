@@ -44,7 +44,9 @@ class CacheControl:
         self._main_node_id = NodeId(this_node.own_card().main_node_id)
         store = BlockStore(None) if self._main_node_id else this_node.block_store
         settings = this_node.settings
-        self._privacy = CachePrivacy(store, settings.home, settings.cache_limits, this_node.mesh_id)
+        self._privacy = CachePrivacy(
+            store, settings.home, settings.cache_limits, this_node.mesh_id, this_node.earlier_mesh_ids
+        )
         self._changing = trio.Lock()
         self.save_switch: Callable[[bool], None] = partial(this_node.save_setting, "disk_cache")
         """Writes this node's own switch to its settings. It blocks, and may raise a MeshinferError."""

@@ -184,6 +184,8 @@ def further_settings(main: Settings, name: str, port: int, share: GpuShare, numb
         api_port=0,
         api_key=secrets.token_urlsafe(),  # clients use the main node
         api_without_key=False,
+        tls_cert=None,
+        tls_key=None,
         pinned_models=(),
         memory_limit_bytes=share.memory_limit_bytes,
     )

@@ -187,7 +187,7 @@ def _room(this_node: ThisNode, seats: SeatService, work: RunnerWork, is_device_t
     return ProbeRoom(
         available_bytes(),
         has_runners=bool(heartbeats) or _holds_seats(this_node, seats),
-        has_work=work.observe(heartbeats) or loads,
+        has_work=work.observe(heartbeats) or loads or this_node.own_card().paused,
         is_device_taken=is_device_taken,
     )
 

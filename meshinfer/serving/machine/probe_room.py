@@ -25,7 +25,7 @@ class ProbeRoom:
     has_runners: bool = False
     """Seats, standbys or helping runners, or memory that is promised to one."""
     has_work: bool = False
-    """A runner loads, has a session, or computes."""
+    """A runner loads, has a session, or computes. Or the node is paused."""
     is_device_taken: bool = False
     """The device is a discrete GPU that holds layers. Its memory cannot swap, so a probe could make their runner fail."""
 

@@ -21,6 +21,7 @@ from meshinfer.models.record_files import DIRECTORY, read_records, stamped, writ
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.model_records import (
+    CLIENT_KEY,
     DELETION,
     MAX_KNOWN_RECORDS,
     MAX_RECORD_JSON_BYTES,
@@ -55,6 +56,9 @@ class ModelRegistry:
         """The time of each model's latest deletion."""
         return {ModelId(each.key): each.at_ms for each in self._by_slot.values() if each.kind == DELETION}
 
+    def find(self, kind: str, key: str) -> ModelRecord | None:
+        return self._by_slot.get(ModelRecord(kind, key).slot)
+
     async def note_deletion(self, model_id: ModelId, at_ms: int) -> None:
         await self._merge([ModelRecord(DELETION, model_id, model_id, at_ms)])
 
@@ -62,7 +66,7 @@ class ModelRegistry:
         """Replace the records with these kinds and keys.
 
         Raises:
-            BadInput: one is too large. Refused: an own model cannot be stored.
+            BadInput: one is too large. Refused: an own model or a key cannot be stored.
         """
         new = stamped(records, self.records)
         for record in new:
@@ -71,7 +75,8 @@ class ModelRegistry:
                     f"the settings of {record.key} take {format_bytes(size_bytes)}",
                     expected=f"at most {format_bytes(MAX_RECORD_JSON_BYTES)}",
                 )
-        await self._merge(new, must_persist=any(each.kind == OWN and each.model_id for each in new))
+        must_persist = any((each.kind == OWN and each.model_id) or each.kind == CLIENT_KEY for each in new)
+        await self._merge(new, must_persist=must_persist)
 
     async def reread(self) -> None:
         """Adopt the records that commands have written to the home."""

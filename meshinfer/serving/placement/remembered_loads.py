@@ -139,7 +139,7 @@ class RememberedLoads:
 
     async def _restore(self, model_id: ModelId, load: Callable[[ModelId], Awaitable[object]]) -> bool:
         """Returns False if a retry may succeed without a change of the mesh."""
-        if self._this_node.is_draining:
+        if self._this_node.is_leaving:
             return True
         try:
             await load(model_id)
@@ -160,6 +160,7 @@ class RememberedLoads:
                 card.node_id,
                 card.incarnation,
                 card.engines,
+                card.paused,
                 (card.memory_usable_bytes + sum(each.usable_bytes for each in card.pools)) // MEMORY_STEP_BYTES,
                 holders.get(card.node_id),
             )

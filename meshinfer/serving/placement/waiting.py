@@ -18,7 +18,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -84,7 +84,9 @@ class NodeWaits:
         mesh = self._this_node.mesh
         view = mesh.topology(), self._this_node.instances(), mesh.doubtful() - mesh.out_of_reach(), mesh.hung_up()
         self._absences.update(*view, trio.current_time(), time.strftime("%H:%M:%S", time.localtime()))
-        self._absences.absent.pop(self._this_node.node_id, None)  # it may be leaving
+        for node in list(self._absences.absent):
+            if self._this_node.is_removed(node) or (node == self._this_node.node_id and self._this_node.is_leaving):
+                del self._absences.absent[node]
         return self._absences
 
     async def run(self) -> None:
@@ -142,7 +144,7 @@ class NodeWaits:
         absences = self.absences()
         served = [each for instance in absences.interrupted(model_id) for each in absences.of(instance)]
         expected = self._expected(absences.absent.values())
-        return [_emptied(each.card) for each in expected if each in served or not each.card.takes_nothing]
+        return [each.card.emptied for each in expected if each in served or not each.card.takes_nothing]
 
     def awaited(self) -> dict[NodeId, list[ModelId]]:
         """By node, the models that wait for it: they neither run nor load without it."""
@@ -247,7 +249,7 @@ class NodeWaits:
 
     async def _longest_context(self, card: ModelCard, returned: Iterable[Absence]) -> int:
         """In all memory of the present nodes and of the `returned` ones."""
-        nodes = [_emptied(each) for each in (*self._present(), *(each.card for each in returned))]
+        nodes = [each.emptied for each in (*self._present(), *(each.card for each in returned))]
         longest = partial(longest_context, card, nodes, self._this_node.settings.prefill_chunk_tokens, "q8")
         return await self._this_node.in_thread(longest)
 
@@ -258,7 +260,3 @@ class NodeWaits:
         with suppress(MeshinferError):
             return (await self._this_node.model_cards.get(model_id)).card
         return None
-
-
-def _emptied(card: NodeCard) -> NodeCard:
-    return reduce(NodeCard.with_freed, {seat.instance_id for seat in card.seats}, card)

@@ -460,12 +460,7 @@ class SeatRunners:
     def _may_start_spare(self) -> bool:
         """Whether there is free memory for a runner, and no seat is loading or about to load, which it would slow."""
         is_idle = all(report.state in {"ready", "cut"} and not report.loads for report in self._ledger.reports())
-        return (
-            self._this_node.settings.spare_runner
-            and self._has_memory_for_runner()
-            and is_idle
-            and self.may_start.is_set()
-        )
+        return self._wants_spare() and self._has_memory_for_runner() and is_idle and self.may_start.is_set()
 
     def _may_keep_spare(self) -> bool:
         """Whether there is free memory for the spare, or a leased seat is about to take it.
@@ -474,7 +469,10 @@ class SeatRunners:
         at once, and ending the spare then would cost the second that it is there to save.
         """
         is_leased = any(report.state == "leased" for report in self._ledger.reports())
-        return self._this_node.settings.spare_runner and (self._has_memory_for_runner() or is_leased)
+        return self._wants_spare() and (self._has_memory_for_runner() or is_leased)
+
+    def _wants_spare(self) -> bool:
+        return self._this_node.settings.spare_runner and not self._this_node.own_card().paused
 
     def _has_memory_for_runner(self) -> bool:
         card = self._this_node.own_card()

@@ -98,7 +98,7 @@ class Sessions:
         """(True, "") if a request could reach its instance: the tasks that carry it run. Else (False, the reason)."""
         if self._nursery is None:
             return False, "the node is starting"
-        if self._this_node.is_draining:
+        if self._this_node.is_leaving:
             return False, "the node is about to leave"
         answered = trio.Event()
         self._nursery.start_soon(_set, answered)
@@ -183,7 +183,7 @@ class Sessions:
     def _admit(self, running: int, limit: int) -> trio.Nursery:
         if running >= limit:
             raise NoRoom(f"this node has {limit} requests in flight", do="try again in a moment, or ask another node")
-        if self._this_node.is_draining:
+        if self._this_node.is_leaving:
             raise NodeLeaving("this node is leaving", do=_ASK_ANOTHER_NODE)
         if self._nursery is None:
             raise NoRoom("this node is starting", do="try again in a moment, or ask another node")

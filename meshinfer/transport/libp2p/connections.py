@@ -50,6 +50,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.system.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import with_scopes
 from meshinfer.transport.calls import read_exactly
+from meshinfer.transport.keyring import Keyring
+from meshinfer.transport.libp2p.identity import node_id_of
 from meshinfer.transport.membership_proof import NotProved, prove_membership
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.transport.shared_port import SharedPort
@@ -140,10 +142,14 @@ class Admission(TransportUpgrader):
         muxers: dict,  # pyright: ignore[reportMissingTypeArgument]
         listening_port: Callable[[], int],
         on_key_copied: Callable[[str, int], None],
+        keyring: Keyring | None = None,
     ) -> None:
-        """`on_key_copied` is called with host and port of another process that holds this node's identity key."""
+        """`on_key_copied` is called with host and port of another process that holds this node's identity key.
+
+        `keyring` replaces `key`, for a key that can change.
+        """
         super().__init__(security, muxers)
-        self._own_id, self._key = own_id, key
+        self._own_id, self._keyring = own_id, keyring or Keyring(key)
         self._listening_port, self._on_key_copied = listening_port, on_key_copied
         self._start = secrets.token_bytes(16)
         self._logged: set[ID] = set()
@@ -166,13 +172,17 @@ class Admission(TransportUpgrader):
         if peer_id is not None and remote != peer_id:
             raise SecurityUpgradeFailure(f"it is node {remote}")
         role: Literal["dialler", "acceptor"] = "dialler" if is_initiator else "acceptor"
+        key, *earlier = self._keyring.keys_for(node_id_of(remote))
         try:
-            await prove_membership(secure, self._key, role, self._own_id.to_bytes(), remote.to_bytes())
+            proved = await prove_membership(secure, key, role, self._own_id.to_bytes(), remote.to_bytes(), earlier)
         except NotProved as refusal:
             self._log_once(remote, raw_conn, refusal)
             raise SecurityUpgradeFailure(str(refusal)) from refusal
         except IOException as error:
             raise SecurityUpgradeFailure("it hung up before it had proved its membership") from error
+        if all(each.mesh_id != proved.mesh_id for each in self._keyring.keys_for(node_id_of(remote))):
+            raise SecurityUpgradeFailure("the mesh key has changed during the handshake")
+        self._keyring.on_proof(node_id_of(remote), proved)
         return secure
 
     async def _identify_key_holder(self, secure: ISecureConn, raw_conn: IRawConnection) -> str:
@@ -202,7 +212,7 @@ class Admission(TransportUpgrader):
                 stranger,
                 address[0] if address else "an unknown address",
                 refusal,
-                self._key.mesh_id,
+                self._keyring.current.mesh_id,
             )
 
 

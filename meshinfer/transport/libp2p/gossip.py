@@ -35,7 +35,10 @@ def topic_of(mesh_id: str) -> str:
 
 
 def make_gossip(host: BasicHost, topic: str) -> tuple[Pubsub, GossipSub]:
-    """Gossip on `topic` only: subscriptions to other topics are ignored, and their messages are not relayed."""
+    """Gossip on `topic`. Messages of other topics are not relayed.
+
+    Subscriptions to them are remembered, because after a removal a peer may change its topic before this node does.
+    """
     router = GossipSub(
         [PROTOCOL],
         degree=3,
@@ -46,14 +49,19 @@ def make_gossip(host: BasicHost, topic: str) -> tuple[Pubsub, GossipSub]:
         eclipse_protection_enabled=False,
         adaptive_gossip_enabled=False,
     )
-    pubsub = Pubsub(host, router, strict_signing=True, allowed_topics={topic})
+    pubsub = Pubsub(host, router, strict_signing=True)
+    check_messages(pubsub, topic)
+    return pubsub, router
+
+
+def check_messages(pubsub: Pubsub, topic: str) -> None:
+    """Validate the messages of `topic`, before subscribing to it."""
 
     def is_acceptable(_forwarder: ID, message: rpc_pb2.Message) -> bool:
         """Must not raise, because that would end the service. Called only after the signature was checked."""
         return list(message.topicIDs) == [topic] and len(message.data) <= MAX_GOSSIP_BYTES
 
     pubsub.set_topic_validator(topic, is_acceptable, is_async_validator=False)
-    return pubsub, router
 
 
 async def received(subscription: ISubscriptionAPI, own: NodeId) -> AsyncIterator[GossipReceived]:

@@ -285,8 +285,8 @@ def _remember_subscriptions(pubsub: Pubsub) -> None:
     """Keep a peer's subscriptions until it disconnects.
 
     When a gossip stream breaks but its connection does not, the library opens another stream and forgets the peer's
-    subscriptions. The peer sends them only once per stream of its own, so it would get no gossip any more. All members
-    subscribe to the only topic for as long as they are connected, so the subscriptions stay valid.
+    subscriptions. The peer sends them only once per stream of its own, so it would get no gossip any more. A member
+    changes its subscription only with the mesh key, and then announces that.
     """
     forget = pubsub._forget_all_subscriptions  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 

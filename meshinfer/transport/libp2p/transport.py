@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
-from libp2p.abc import INetConn, INetStream, INetwork, INotifee
+from libp2p.abc import INetConn, INetStream, INetwork, INotifee, ISubscriptionAPI
 from libp2p.crypto.keys import KeyPair
 from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
 from libp2p.custom_types import TProtocol
@@ -57,6 +57,7 @@ from meshinfer.transport.base import (
 )
 from meshinfer.transport.calls import CallLine, CallServer, check_request
 from meshinfer.transport.home_lock import LAST_PORT, last_port
+from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.connections import (
     Admission,
     Connections,
@@ -64,7 +65,7 @@ from meshinfer.transport.libp2p.connections import (
     listening_on,
     open_listeners,
 )
-from meshinfer.transport.libp2p.gossip import make_gossip, received, topic_of
+from meshinfer.transport.libp2p.gossip import check_messages, make_gossip, received, topic_of
 from meshinfer.transport.libp2p.hardening import (
     acknowledge_seldom,
     check_names,
@@ -121,8 +122,12 @@ class _Opening:
 class Libp2pTransport:
     """One node's access to the network, over libp2p."""
 
-    def __init__(self, settings: Libp2pSettings, shared_port: SharedPort | None = None) -> None:
+    def __init__(
+        self, settings: Libp2pSettings, shared_port: SharedPort | None = None, keyring: Keyring | None = None
+    ) -> None:
         """Load or create the identity. `run` opens the sockets. `shared_port` gets the TLS connections that arrive there.
+
+        `keyring` replaces the key of `settings`, for a key that can change.
 
         Raises:
             BadInput: the identity's file is damaged or can be read by others.
@@ -143,6 +148,9 @@ class Libp2pTransport:
         self._nursery: trio.Nursery | None = None
         """The nursery of `run`; None while it does not run."""
 
+        self._keyring = keyring or Keyring(settings.mesh_key)
+        self._subscribed = trio.CancelScope()
+        self._keyring.on_change.append(lambda: self._subscribed.cancel())  # noqa: PLW0108 - each topic has a new scope
         admission = Admission(
             own_id=self._own_id,
             key=settings.mesh_key,
@@ -151,6 +159,7 @@ class Libp2pTransport:
             muxers={TProtocol(YAMUX): Yamux},
             listening_port=lambda: self._listening[1] if self._listening else 0,
             on_key_copied=self._key_copied,
+            keyring=self._keyring,
         )
         self._swarm = _make_swarm(self._keys, self._own_id, admission)
         self._host = BasicHost(self._swarm, disable_identify_address_discovery=True)
@@ -271,7 +280,7 @@ class Libp2pTransport:
                 async with trio.open_nursery() as nursery:
                     self._nursery = nursery
                     self._listening = listening_on(listeners)
-                    nursery.start_soon(self._receive_gossip, subscription)
+                    nursery.start_soon(self._follow_topic, subscription)
                     task_status.started()
                     await trio.serve_listeners(self._connections.accept, list(listeners))
             finally:
@@ -307,6 +316,10 @@ class Libp2pTransport:
         """Connect to `peer` over a socket that leads to its port through `relay`. Raises PeerLost if that fails."""
         link = await self._connections.open_over(stream, f"relay {relay}", peer_id_of(peer), relay)
         self._running_nursery().start_soon(self._connections.watch, link)
+
+    async def disconnect(self, peer: NodeId) -> None:
+        for link in self._connections.of(peer_id_of(peer)):
+            await self._connections.close(link)
 
     def accept(self, stream: trio.SocketStream) -> None:
         """Handle `stream` as if it had arrived at this node's port."""
@@ -449,8 +462,21 @@ class Libp2pTransport:
             self._gossip_bytes_sent += len(payload)
             await self._pubsub.publish(self._topic, payload)
 
-    async def _receive_gossip(self, subscription: object) -> None:
-        async for event in received(subscription, self._node_id):  # pyright: ignore[reportArgumentType]
+    async def _follow_topic(self, subscription: ISubscriptionAPI) -> None:
+        """Receive gossip. The topic follows from the mesh key, so that earlier releases can join with a new code."""
+        while True:
+            topic = topic_of(self._keyring.current.mesh_id)
+            if topic == self._topic:
+                with trio.CancelScope() as self._subscribed:
+                    await self._receive_gossip(subscription)
+            else:
+                check_messages(self._pubsub, topic)
+                subscription = await self._pubsub.subscribe(topic)
+                old_topic, self._topic = self._topic, topic
+                await self._pubsub.unsubscribe(old_topic)
+
+    async def _receive_gossip(self, subscription: ISubscriptionAPI) -> None:
+        async for event in received(subscription, self._node_id):
             if self._events.statistics().current_buffer_used >= GOSSIP_EVENTS:
                 self._gossip_dropped += 1
                 continue

@@ -14,6 +14,7 @@ from pydantic import Field, WithJsonSchema
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import sources_in
@@ -126,13 +127,14 @@ class ResponsesApi(Endpoints):
     def __init__(self, memory: ResponseMemory | None = None) -> None:
         self._memory = memory or ResponseMemory()
 
-    @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS))
+    @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS), for_clients=True)
     def adapt(self, body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
         """Generate a response, as in OpenAI's Responses API."""
         parsed = parse_responses(body)
-        previous = self._memory.previous(parsed.previous_response_id) if parsed.previous_response_id else None
+        key_id = facts.client_key_id
+        previous = self._memory.previous(parsed.previous_response_id, key_id) if parsed.previous_response_id else None
         given = items_of(parsed.input or [])
-        new = tuple(self._resolved(item, f"input.{index}") for index, item in enumerate(given))
+        new = tuple(self._resolved(item, f"input.{index}", key_id) for index, item in enumerate(given))
         items = (*previous.items, *new) if previous else new
         if not 0 < len(items) <= MAX_MESSAGES:
             raise BadParameter("input", f"the conversation has {len(items)} items", expected=f"1 to {MAX_MESSAGES}")
@@ -164,7 +166,7 @@ class ResponsesApi(Endpoints):
             if parsed.store:
                 output: Sequence[Item] = response["output"]
                 self._memory.keep(
-                    Remembered(response, (*items, *output), size_bytes + len(to_json(output)), image_bytes)
+                    Remembered(response, (*items, *output), size_bytes + len(to_json(output)), image_bytes, key_id)
                 )
 
         dialect = ResponsesDialect(
@@ -177,24 +179,24 @@ class ResponsesApi(Endpoints):
         )
         return with_sampling(asked, parsed), dialect
 
-    def _resolved(self, item: Item, path: str) -> Item:
+    def _resolved(self, item: Item, path: str, key_id: str) -> Item:
         """A reference that is unknown, as after a restart, is left to `template_messages`."""
         try:
-            return self._memory.referred(item, path)
+            return self._memory.referred(item, path, key_id)
         except BadParameter:
             return {**item, "type": "item_reference"}
 
-    @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse)
+    @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse, for_clients=True)
     async def _get(self, request: Request) -> Response:
         """A response that this node has stored."""
-        response = self._memory.get(request.path_params["response_id"])
+        response = self._memory.get(request.path_params["response_id"], client_key_id(request))
         return await json_made_in_thread(lambda: response)
 
-    @route("DELETE", "/v1/responses/{response_id}")
+    @route("DELETE", "/v1/responses/{response_id}", for_clients=True)
     async def _delete(self, request: Request) -> Response:
         """Delete a stored response."""
         response_id = request.path_params["response_id"]
-        self._memory.forget(response_id)
+        self._memory.forget(response_id, client_key_id(request))
         return JSONResponse({"id": response_id, "object": "response", "deleted": True})
 
 

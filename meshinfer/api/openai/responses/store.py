@@ -45,6 +45,11 @@ class Remembered:
     """Size of `items`, without their images."""
     image_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
     """Size of their images, by the request that sent them. Later responses share these."""
+    client_key_id: str = ""
+
+    def is_visible_to(self, client_key_id: str) -> bool:
+        """The owner sees all responses, and a client's key only its own."""
+        return client_key_id in {"", self.client_key_id}
 
 
 class ResponseMemory:
@@ -56,7 +61,7 @@ class ResponseMemory:
         """The number of responses that have each entry of `image_bytes`."""
         self._size_bytes = 0
         self._by_id: OrderedDict[str, Remembered] = OrderedDict()
-        self._items: dict[str, Mapping[str, Any]] = {}
+        self._items: dict[str, tuple[Mapping[str, Any], Remembered]] = {}
         """The output of all responses, by the id of the item."""
 
     def keep(self, remembered: Remembered) -> None:
@@ -65,26 +70,26 @@ class ResponseMemory:
             return
         self._image_users.update(remembered.image_bytes.items())
         self._by_id[remembered.response["id"]] = remembered
-        self._items |= {item["id"]: item for item in remembered.response["output"]}
+        self._items |= {item["id"]: (item, remembered) for item in remembered.response["output"]}
         self._size_bytes += remembered.size_bytes
         while self._size_bytes > self._limit_bytes:
             self.forget(next(iter(self._by_id)))
         while sum(size_bytes for _, size_bytes in self._image_users) > self.image_limit_bytes:
             self.forget(next(key for key, each in self._by_id.items() if each.image_bytes))
 
-    def previous(self, response_id: str) -> Remembered:
+    def previous(self, response_id: str, client_key_id: str = "") -> Remembered:
         """The response that a request continues.
 
         Raises:
             UnknownPrevious: it is not stored.
         """
         found = self._by_id.get(response_id)
-        if found is None:
+        if found is None or not found.is_visible_to(client_key_id):
             what = f"this node does not remember the response {response_id[:64]!r}"
             raise UnknownPrevious("previous_response_id", what, do=_DO)
         return found
 
-    def referred(self, item: Mapping[str, Any], path: str) -> Mapping[str, Any]:
+    def referred(self, item: Mapping[str, Any], path: str, client_key_id: str = "") -> Mapping[str, Any]:
         """The item that `item` refers to, or `item` itself if it is not a reference.
 
         Raises:
@@ -94,21 +99,21 @@ class ResponseMemory:
         if not (is_short or item.get("type") == "item_reference"):
             return item
         found = self._items.get(str(item.get("id")))
-        if found is None:
+        if found is None or not found[1].is_visible_to(client_key_id):
             raise unknown_item(item, path)
-        return found
+        return found[0]
 
-    def get(self, response_id: str) -> Mapping[str, Any]:
+    def get(self, response_id: str, client_key_id: str = "") -> Mapping[str, Any]:
         """The response with this id. Raises NotFound."""
         found = self._by_id.get(response_id)
-        if found is None:
+        if found is None or not found.is_visible_to(client_key_id):
             expected = "a recent response of this node, created without `store: false`"
             raise NotFound(f"this node does not remember the response {response_id[:64]!r}", expected=expected)
         return found.response
 
-    def forget(self, response_id: str) -> None:
+    def forget(self, response_id: str, client_key_id: str = "") -> None:
         """Remove the response with this id. Raises NotFound."""
-        for item in self.get(response_id)["output"]:
+        for item in self.get(response_id, client_key_id)["output"]:
             del self._items[item["id"]]
         forgotten = self._by_id.pop(response_id)
         self._size_bytes -= forgotten.size_bytes

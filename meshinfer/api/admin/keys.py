@@ -1,0 +1,114 @@
+"""Adds, lists and removes the keys of clients (`api.client_keys`)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NotRequired
+
+import trio
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.admin.invitation import qr_rows
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.client_keys import ClientKey, new_key, valid_keys
+from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.request_fields import Strict, without_nulls
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.validation import validated
+from meshinfer.base.errors import Refused
+from meshinfer.wire.model_records import MAX_LABEL_CHARACTERS, ModelRecord
+
+_MAX_BODY_BYTES = 4096
+
+
+class KeyEntry(TypedDict):
+    """`created` is a Unix time."""
+
+    name: str
+    id: str
+    created: int
+
+
+class KeysAnswer(TypedDict):
+    keys: list[KeyEntry]
+
+
+class NewKey(TypedDict):
+    """`key` is shown only here. `urls` are the nodes that other machines can reach. `link` signs a browser in at the first."""
+
+    name: str
+    key: str
+    urls: list[str]
+    link: NotRequired[str]
+    qr: NotRequired[list[str]]
+
+
+class RemovedKey(TypedDict):
+    """`unreached` names the nodes that accept the key until they hear of the removal."""
+
+    name: str
+    unreached: list[str]
+
+
+class _AddBody(Strict):
+    name: str
+    """Who or what uses the key."""
+
+
+class KeysApi(Endpoints):
+    """GET and POST /keys, DELETE /keys/{name}."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._adding = trio.Lock()
+
+    @route("GET", "/keys", answer=KeysAnswer)
+    async def _list(self, request: Request) -> Response:
+        """The keys of clients, without their secrets."""
+        del request
+        keys = map(ClientKey.of, valid_keys(self._backend.registry.records))
+        return JSONResponse({"keys": [{"name": k.name, "id": k.key_id, "created": k.at_ms // 1000} for k in keys]})
+
+    @route("POST", "/keys", body=_AddBody, answer=NewKey, status=201)
+    async def _add(self, request: Request) -> Response:
+        """Make a key that generates, embeds and lists models at every node."""
+        name = validated(_AddBody, without_nulls(await read_json_object(request, _MAX_BODY_BYTES))).name.strip()
+        if not (name.strip("./") and len(name) <= MAX_LABEL_CHARACTERS and "/" not in name and _is_one_line(name)):
+            expected = f"1 to {MAX_LABEL_CHARACTERS} characters without a slash, such as `phone`"
+            raise BadParameter("name", f"{name[:80]!r} cannot name a key", expected=expected)
+        key, record = new_key(name)
+        async with self._adding:
+            if self._named(name):
+                raise Refused(f"there is a key named {name!r} already", do="choose another name, or remove that key")
+            await self._backend.registry.put([record])
+        cards = sorted(self._backend.topology().nodes, key=lambda card: card.node_id != self._backend.node_id)
+        answer: NewKey = {"name": name, "key": key, "urls": [card.api_url for card in cards if card.api_url]}
+        if answer["urls"]:
+            answer["link"] = f"{answer['urls'][0]}/#key={key}"  # a browser does not send the fragment
+            answer["qr"] = await trio.to_thread.run_sync(qr_rows, answer["link"])
+        return JSONResponse(answer, 201, headers={"cache-control": "no-store"})
+
+    @route("DELETE", "/keys/{name}", answer=RemovedKey)
+    async def _remove(self, request: Request) -> Response:
+        """Remove a key on all nodes. Those that are away follow when they return."""
+        name = request.path_params["name"]
+        if not (found := self._named(name)):  # several, if the halves of a split mesh have each made one
+            raise NotFound(f"there is no key named {name[:80]!r}", do="`meshinfer keys list` shows the names")
+        await self._backend.registry.put([replace(each, label="") for each in found])
+        roster, cards = self._backend.roster, self._backend.topology().by_id
+        own = cards[self._backend.node_id].model_records
+        away = [each.called for each in roster.roster.members if each.node_id not in cards] if roster else []
+        behind = [card.name for card in cards.values() if card.model_records not in {None, own}]
+        return JSONResponse({"name": found[0].label, "unreached": sorted(away + behind)})
+
+    def _named(self, name: str) -> list[ModelRecord]:
+        keys = valid_keys(self._backend.registry.records)
+        return [each for each in keys if each.label.casefold() == name.strip().casefold()]
+
+
+def _is_one_line(name: str) -> bool:
+    """Emoji and some scripts need the invisible joiners."""
+    return all(each.isprintable() or each in "\u200c\u200d" for each in name)

@@ -1,0 +1,189 @@
+"""Lists and removes the members of the mesh, and pauses this node."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated
+
+from pydantic import BaseModel, ConfigDict, Field
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.backend import Backend, MeshRoster
+from meshinfer.api.body import read_json_object
+from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.request_fields import Strict, without_nulls
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.validation import validated
+from meshinfer.base.errors import Refused
+from meshinfer.base.ids import NodeId, nodes_named
+from meshinfer.wire.roster import Member
+
+_MAX_BODY_BYTES = 4096
+_LONGEST_PAUSE_SECONDS = 366 * 86400
+
+
+class MemberRow(TypedDict):
+    """`needs_code`: it is not known to run a release that follows a change of the key."""
+
+    node_id: str
+    name: str
+    is_present: bool
+    needs_code: bool
+
+
+class MembersAnswer(TypedDict):
+    members: list[MemberRow]
+
+
+class RemovalPreview(TypedDict):
+    """`needed_by` are the models that cannot run without it. `need_code` are the other members with `needs_code`."""
+
+    node_id: str
+    name: str
+    is_present: bool
+    needed_by: list[str]
+    need_code: list[str]
+
+
+class RemovalAnswer(TypedDict):
+    """The other members by name: those with the new key, those that get it when they return, and those that need the code."""
+
+    node_id: str
+    name: str
+    updated: list[str]
+    away: list[str]
+    need_code: list[str]
+
+
+class PauseAnswer(TypedDict):
+    """`until` is a Unix time, or null if no end is set. `needed_by` are the models that cannot run without this node."""
+
+    paused: bool
+    until: float | None
+    needed_by: list[str]
+
+
+class _RemoveQuery(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+
+    now: bool = False
+    """Change the key at once, without a hand-over."""
+
+
+class _PauseBody(Strict):
+    seconds: Annotated[float, Field(gt=0, le=_LONGEST_PAUSE_SECONDS)] | None = None
+    """Without it, the pause lasts until it is ended."""
+
+
+class MembersApi(Endpoints):
+    """The routes below /members, and /pause."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    @route("GET", "/members", answer=MembersAnswer)
+    async def _list(self, request: Request) -> Response:
+        """All laptops that have joined the mesh, also those that are away."""
+        del request
+        present = self._backend.topology().by_id
+        rows = [
+            {"node_id": node, "name": each.called, "is_present": node in present, "needs_code": not each.changes_key}
+            for node, each in self._laptops().items()
+        ]
+        return JSONResponse({"members": rows})
+
+    @route("GET", "/members/{node:path}", answer=RemovalPreview)
+    async def _preview(self, request: Request) -> Response:
+        """What the removal of a laptop would mean."""
+        member = self._to_remove(request.path_params["node"])
+        others = (each for each in self._laptops().values() if each != member)
+        return JSONResponse(
+            {
+                "node_id": member.node_id,
+                "name": member.called,
+                "is_present": member.node_id in self._backend.topology().by_id,
+                "needed_by": await self._backend.pausing.models_needing(member.node_id),
+                "need_code": [each.called for each in others if not each.changes_key],
+            }
+        )
+
+    @route("DELETE", "/members/{node:path}", answer=RemovalAnswer, query=_RemoveQuery)
+    async def _remove(self, request: Request) -> Response:
+        """Remove a laptop: move its layers to other nodes, and change the mesh key."""
+        query = validated(_RemoveQuery, dict(request.query_params))
+        member, roster = self._to_remove(request.path_params["node"]), self._roster()
+        if not query.now:
+            await self._backend.pausing.ask_to_hand_over(member.node_id)
+        nodes = [each.node_id for each in roster.roster.members if each.machine_id == member.node_id]
+        updated = await roster.remove(nodes or [member.node_id])
+        answer: RemovalAnswer = {
+            "node_id": member.node_id,
+            "name": member.called,
+            "updated": [],
+            "away": [],
+            "need_code": [],
+        }
+        for node, each in self._laptops().items():
+            answer["updated" if node in updated else "away" if each.changes_key else "need_code"].append(each.called)
+        return JSONResponse(answer)
+
+    @route("GET", "/pause", answer=PauseAnswer)
+    async def _show_pause(self, request: Request) -> Response:
+        """Whether this node is paused, and which models cannot run without it."""
+        del request
+        return await self._pause_response()
+
+    @route("PUT", "/pause", answer=PauseAnswer, body=_PauseBody)
+    async def _pause(self, request: Request) -> Response:
+        """Move this node's layers to others, and take no new ones. It still serves the API."""
+        body = validated(_PauseBody, without_nulls(await read_json_object(request, _MAX_BODY_BYTES)))
+        await self._backend.pausing.pause(body.seconds or math.inf)
+        return await self._pause_response()
+
+    @route("DELETE", "/pause", answer=PauseAnswer)
+    async def _resume(self, request: Request) -> Response:
+        """End the pause of this node."""
+        del request
+        await self._backend.pausing.resume()
+        return await self._pause_response()
+
+    async def _pause_response(self) -> Response:
+        pausing = self._backend.pausing
+        needed_by = await pausing.models_needing(self._backend.node_id)
+        until = pausing.until if pausing.is_paused and math.isfinite(pausing.until) else None
+        return JSONResponse({"paused": pausing.is_paused, "until": until, "needed_by": needed_by})
+
+    def _roster(self) -> MeshRoster:
+        if self._backend.roster is None:
+            raise Refused(
+                "this mesh is open, so it has no key and no list of members", do="start the agents without --open"
+            )
+        return self._backend.roster
+
+    def _laptops(self) -> dict[NodeId, Member]:
+        """The members without the nodes of further GPUs. Only the address book may know one, and it has no names."""
+        names = {each.node_id: each.name for each in self._backend.members()}
+        return {
+            each.node_id: each if each.name else Member(each.node_id, names.get(each.node_id, ""))
+            for each in self._roster().roster.members
+            if not each.main_node_id
+        }
+
+    def _to_remove(self, text: str) -> Member:
+        laptops = self._laptops()
+        found = nodes_named(text.removeprefix("…"), {node: each.called for node, each in laptops.items()})
+        known = ", ".join(
+            f"{each.called} ({node[-8:]})" for node, each in laptops.items() if node in (found or laptops)
+        )
+        if not found:
+            raise NotFound(f"no member is called {text[:128]!r}", expected=f"one of {known}")
+        if len(found) > 1:
+            raise BadParameter("node", f"{len(found)} members are called {text!r}", expected=f"the id of one: {known}")
+        if found[0] == self._backend.node_id:
+            raise Refused(
+                "a laptop cannot remove itself, because it would know the new key",
+                do=f"run `meshinfer remove {found[0][-8:]}` on another laptop",
+            )
+        return laptops[found[0]]

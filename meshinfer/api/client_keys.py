@@ -1,0 +1,81 @@
+"""Keys for clients. Such a key generates, embeds and lists models at every node, and administers nothing.
+
+A key is a record of the mesh's registry (`wire.model_records`), which has only its SHA-256. A key has 192 random bits, so the
+hash needs no salt. A route is closed to clients unless its description has `for_clients`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from starlette.requests import Request
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshinfer.api.errors import Forbidden
+from meshinfer.base.errors import QueueFull
+from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
+
+KEY_PREFIX = "mi-"
+"""Tells a client's key from the placeholders that programs send to a node without a key."""
+ID_DIGITS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class ClientKey:
+    key_id: str
+    """The beginning of its hash. It separates prefix caches, stored responses and shares of the queue."""
+    name: str
+    """Empty: it was removed."""
+    at_ms: int = 0
+
+    @classmethod
+    def of(cls, record: ModelRecord) -> ClientKey:
+        return cls(record.key[:ID_DIGITS], record.label, record.at_ms)
+
+
+def new_key(name: str) -> tuple[str, ModelRecord]:
+    """A key, and the record that makes it valid."""
+    key = KEY_PREFIX + secrets.token_hex(24)
+    return key, ModelRecord(CLIENT_KEY, hash_of(key), label=name)
+
+
+def hash_of(key: str) -> str:
+    return hashlib.sha256(key.encode(errors="replace")).hexdigest()
+
+
+def valid_keys(records: Iterable[ModelRecord]) -> list[ModelRecord]:
+    """The keys that were not removed, the oldest first."""
+    return sorted((each for each in records if each.kind == CLIENT_KEY and each.label), key=lambda each: each.at_ms)
+
+
+def client_key_id(request: Request) -> str:
+    """The id of the client's key with which the request was admitted. Empty: it has the owner's rights."""
+    return request.scope.get("state", {}).get("client_key_id", "")
+
+
+def closed_to_clients(app: ASGIApp) -> ASGIApp:
+    """Wrap a route that only the owner may use."""
+
+    async def checked(scope: Scope, receive: Receive, send: Send) -> None:
+        if client_key_id(Request(scope)):
+            raise needs_owner(f"use {scope['method']} {scope['path'][:128]}")
+        await app(scope, receive, send)
+
+    return checked
+
+
+def needs_owner(action: str) -> Forbidden:
+    return Forbidden(f"a client's key may not {action}", do="ask the owner of the mesh, or use the node's own API key")
+
+
+def require_share(held: int, wanted: int, free: int) -> None:
+    """A client's key may hold no more of a queue than it leaves free, so one key gets half. Its first request always counts as fair.
+
+    Raises:
+        QueueFull: it would exceed that share.
+    """
+    if held and held + wanted > free - wanted:
+        raise QueueFull(f"this key has {held} requests in flight, which is its share", do="try again in a moment")

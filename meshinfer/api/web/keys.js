@@ -1,0 +1,59 @@
+// Keys for clients: for people and programs that may use the mesh, but not administer it.
+
+import { QrCode } from "./add_node.js";
+import { call } from "./api.js";
+import { Code } from "./code.js";
+import { listed } from "./format.js";
+import { html, said, useState } from "./html.js";
+import { Icon } from "./icons.js";
+import { usePolled } from "./polling.js";
+import { Problem, useAction } from "./problem.js";
+
+const UNREACHABLE =
+  "Other devices cannot reach the API of any node yet. To open this one, run `meshinfer config set api_key`, `meshinfer config set api_host 0.0.0.0` and `meshinfer restart`.";
+
+export function Keys() {
+  const [{ keys }, setAnswer] = useState({ keys: [] });
+  const [name, setName] = useState("");
+  const [outcome, setOutcome] = useState(null); // the reply to the last change
+  const { run, busy, failure } = useAction();
+  usePolled("keys", setAnswer, outcome);
+  const add = (event) => {
+    event.preventDefault();
+    run(async () => {
+      setOutcome(await call("POST", "keys", { name }));
+      setName("");
+    });
+  };
+  const remove = (key) => confirm(`Remove the key ${key} on all nodes?`) && run(async () => setOutcome(await call("DELETE", `keys/${encodeURIComponent(key)}`)));
+  return html`<section class="keys">
+    <h2>Keys for others</h2>
+    <p>Such a key chats, embeds and lists models. It cannot change the mesh, and has its own prefix cache.</p>
+    <ul class="cards">
+      ${keys.map(
+        (key) => html`<li class="card row" key=${key.id}>
+          <h3 class="grow">${key.name} <small>since ${new Date(key.created * 1000).toLocaleDateString()}</small></h3>
+          <button type="button" class="quiet" disabled=${busy} aria-label=${`Remove the key ${key.name}`} onClick=${() => remove(key.name)}><${Icon} name="trash" />Remove</button>
+        </li>`,
+      )}
+    </ul>
+    <form class="row actions" onSubmit=${add}>
+      <input required maxlength="64" aria-label="Name of the new key" placeholder="Name, such as phone" value=${name} onInput=${(event) => setName(event.target.value)} />
+      <button disabled=${busy}><${Icon} name="plus" />Add a key</button>
+    </form>
+    <${Problem} error=${failure?.error} fix=${false} />
+    ${outcome?.key && html`<${NewKey} made=${outcome} />`}
+    ${outcome?.unreached?.length > 0 && html`<p class="notice" role="status">It still works at ${listed(outcome.unreached)}, until that is in contact with the mesh again.</p>`}
+  </section>`;
+}
+
+function NewKey({ made: { name, key, link, qr } }) {
+  return html`<div class="card invitation">
+    <div class="grow">
+      <p role="status">This is the key for ${name}. It is not shown again.</p>
+      <${Code} language="text" text=${key} />
+      ${link ? html`<p>This link and the QR code open the chat with it:</p><${Code} language="text" text=${link} />` : html`<p>${said(UNREACHABLE)}</p>`}
+    </div>
+    ${qr && html`<${QrCode} rows=${qr} label="QR code of the link" />`}
+  </div>`;
+}

@@ -1,0 +1,214 @@
+"""Keeps the roster (`wire.roster`) equal on all members, and disconnects every peer that is not in it.
+
+A node exchanges rosters with a peer when that connects, and with all peers when its own roster has changed. A new code is
+stored before it is used or sent. A crash therefore leaves a node with the old code or the new one, and both admit a member.
+
+A peer is disconnected if it does not confirm the current code. A member then returns with an earlier key, and catches up.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
+from meshinfer.base.ids import NodeId
+from meshinfer.mesh.change_signal import ChangeSignal
+from meshinfer.topology.card import NodeCard
+from meshinfer.transport.base import Transport
+from meshinfer.transport.keyring import Keyring
+from meshinfer.transport.mesh_key import MeshKey, key_of, new_join_code, store_roster
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.roster import MAX_MEMBERS, MAX_REMOVED, ROSTER, Member, Roster
+
+log = logging.getLogger(__name__)
+
+EXCHANGE_SECONDS = 8.0
+"""The callee may have to derive all earlier keys. Raising it keeps a stalled peer with an old key connected for longer."""
+
+
+class RosterKeeper:
+    """The roster of one node. The keys of `roster` should be in the cache of `key_of`, because deriving them blocks."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        keyring: Keyring,
+        home: Path,
+        roster: Roster,
+        in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = trio.to_thread.run_sync,
+        make_code: Callable[[], str] = lambda: new_join_code().reveal(),
+    ) -> None:
+        self._transport, self._keyring, self._home = transport, keyring, home
+        self._in_thread, self._make_code = in_thread, make_code
+        self.roster = self._stored = roster
+        self.on_removal: Callable[[frozenset[NodeId]], None] = lambda _nodes: None
+        """Called with the nodes that are no members any more."""
+        self._is_new = not roster.members
+        self._changes, self._changing = ChangeSignal(), trio.Lock()
+        self._version = 0
+        """Rises with each change that peers need."""
+        self._told: dict[NodeId, int] = {}
+        """The version of the last exchange with each peer."""
+        self._holds: dict[NodeId, str] = {}
+        """The id of the key that each peer has proved or confirmed last."""
+        self._unrelated: set[NodeId] = set()
+        """Members whose roster does not merge with ours. Only the current key admits them."""
+        self._member_ids = self._gone = frozenset[NodeId]()
+        self._use(roster.with_members([Member(transport.node_id, changes_key=True)]))
+        keyring.on_proof = self._on_proof
+        transport.serve(ROSTER, self._on_roster)
+
+    @property
+    def mesh_id(self) -> str:
+        return self._keyring.current.mesh_id
+
+    def is_member(self, node: NodeId) -> bool:
+        return node in self._member_ids
+
+    def is_removed(self, node: NodeId) -> bool:
+        return node in self._gone
+
+    def begin_with(self, nodes: Iterable[NodeId]) -> None:
+        """Take these nodes as members if no roster was stored, as after an update from an earlier release."""
+        if self._is_new:
+            self._use(self.roster.with_members(map(Member, nodes)))
+
+    def describe(self, card: NodeCard) -> None:
+        """Update a member's entry from its card. A card alone makes no member, because a stale peer may pass on any."""
+        new = Member(card.node_id, card.name, card.main_node_id, card.changes_key)
+        if self.is_member(card.node_id) and new not in self.roster.members:
+            members = (new if each.node_id == new.node_id else each for each in self.roster.members)
+            self._use(replace(self.roster, members=tuple(members)))
+
+    def connected(self, peer: NodeId) -> None:
+        self._told.pop(peer, None)
+        self._changes.notify()
+
+    async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]:
+        """Change the code. Returns the nodes that have confirmed the new one, this one included.
+
+        Raises:
+            BadInput: the home cannot be written. Refused: there were too many removals.
+        """
+        with trio.CancelScope(shield=True):
+            async with self._changing:
+                if len(self.roster.removed) + len(nodes) > MAX_REMOVED:
+                    raise Refused(f"a mesh remembers at most {MAX_REMOVED} removals", do="set up a new one")
+                await self._adopt(self.roster.without(nodes), must_store=True)
+        watch = self._changes.watch()
+        with trio.move_on_after(EXCHANGE_SECONDS):
+            while self._transport.peers() - self._up_to_date():
+                await watch.changed()
+        return self._up_to_date() | {self._transport.node_id}
+
+    async def run(self) -> None:
+        """Exchange rosters and store the own one, until cancelled."""
+        watch, busy = self._changes.watch(), set[NodeId]()
+
+        async def exchange(peer: NodeId) -> None:
+            await self._exchange(peer)
+            busy.remove(peer)
+            self._changes.notify()
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                for peer in sorted(self._transport.peers() - busy):
+                    if self._told.get(peer) != self._version:
+                        busy.add(peer)
+                        nursery.start_soon(exchange, peer)
+                async with self._changing:
+                    await self._store(self.roster)
+                await watch.changed()
+
+    def _up_to_date(self) -> frozenset[NodeId]:
+        return frozenset(peer for peer, mesh_id in self._holds.items() if mesh_id == self.mesh_id)
+
+    def _on_proof(self, peer: NodeId, key: MeshKey) -> None:
+        self._holds[peer] = key.mesh_id
+        if key.mesh_id == self.mesh_id:
+            self._unrelated.discard(peer)
+            self._use(self.roster)
+        self.connected(peer)
+
+    async def _exchange(self, peer: NodeId) -> None:
+        version = self._told[peer] = self._version
+        reply = None
+        try:
+            if self.is_member(peer):
+                reply = decode(Roster, await self._transport.call(peer, ROSTER, encode(self.roster), EXCHANGE_SECONDS))
+                await self._merge(peer, reply)
+        except MeshinferError as error:  # such as from an earlier release
+            log.debug("no exchange of rosters with %s: %s", peer, error)
+        if version == self._version and self._holds.get(peer) != self.mesh_id:
+            if reply is not None:
+                log.warning("%s has another join code; to keep it, run `meshinfer join CODE` there", self._called(peer))
+                self._unrelated.add(peer)
+                self._use(self.roster)
+            await self._transport.disconnect(peer)
+
+    async def _on_roster(self, peer: NodeId, payload: bytes) -> bytes:
+        await self._merge(peer, decode(Roster, payload))
+        if not self.is_member(peer):
+            raise Refused("the caller is not a member of this mesh")
+        return encode(self.roster)
+
+    async def _merge(self, peer: NodeId, other: Roster) -> None:
+        is_signed = not other.removed or self._transport.verify(NodeId(other.author), other.statement, other.signature)
+        if not (other.code and is_signed):
+            raise ProtocolError("a roster without a valid signature")
+        with trio.CancelScope(shield=True):  # disk and memory must not differ
+            async with self._changing:
+                if self.is_member(peer):
+                    await self._adopt(self.roster.merged(other))
+                    if other.code == self.roster.code:
+                        self._holds[peer] = self.mesh_id
+
+    async def _adopt(self, roster: Roster, *, must_store: bool = False) -> None:
+        if not roster.code:
+            roster = replace(roster, code=self._make_code(), author=self._transport.node_id)
+            roster = replace(roster, signature=self._transport.sign(roster.statement))
+        before = self.roster
+        if roster.codes != before.codes:
+            await self._in_thread(lambda: [*map(key_of, roster.codes)])
+            await self._store(roster, must_store=must_store)
+        self._use(roster)
+        if gone := before.member_ids - self._member_ids:
+            self.on_removal(gone)
+        if roster.code != before.code:
+            names = [each.called for each in before.members if each.node_id in gone & self._gone]
+            log.info("the mesh has a new join code%s", f", without {', '.join(names)}" if names else "")
+        for peer in sorted(self._transport.peers() - self._member_ids - self._up_to_date()):
+            await self._transport.disconnect(peer)
+
+    def _use(self, roster: Roster) -> None:
+        """Make `roster` the current one. Whoever has proved its key is a member, also a node that was removed before."""
+        self._keyring.change(map(key_of, roster.codes))
+        if proved := sorted(self._up_to_date() - roster.member_ids):
+            roster = roster.with_members(map(Member, proved[:MAX_MEMBERS]))
+        before = self.roster.codes, self.roster.removed, self._member_ids
+        self.roster, self._member_ids = roster, roster.member_ids
+        self._gone = frozenset(roster.removed) - self._member_ids
+        self._keyring.members = self._member_ids - self._unrelated
+        self._version += before != (roster.codes, roster.removed, self._member_ids)
+        self._changes.notify()
+
+    async def _store(self, roster: Roster, *, must_store: bool = False) -> None:
+        if roster == self._stored:
+            return
+        try:
+            await self._in_thread(partial(store_roster, self._home, roster))
+        except MeshinferError as error:
+            if must_store:
+                raise
+            log.warning("%s", error)  # after a restart, this node catches up again
+        self._stored = roster
+
+    def _called(self, node: NodeId) -> str:
+        return next((each for each in self.roster.members if each.node_id == node), Member(node)).called

@@ -1,0 +1,172 @@
+"""Gives a laptop's memory and processor back to its owner, while it stays a member and serves its own clients.
+
+A paused node drains like one that leaves, so earlier releases avoid it too. A node that is about to be removed does the same.
+The nodes of further GPUs follow the card of their main node.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, NodeLeaving
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.polling import wait_until
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.pool_sizes import longest_context
+from meshinfer.serving.caches.control import CacheControl
+from meshinfer.serving.caches.exchange import unless_silent
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.files import write_atomically
+from meshinfer.topology.cache_rules import ALL_MODELS
+from meshinfer.wire.roster import HAND_OVER
+
+log = logging.getLogger(__name__)
+
+FILE_NAME = "paused-until"
+"""In the home: a Unix time, or `inf`."""
+RESPONSES_SECONDS = 60.0
+"""How long running responses may finish on layers that no other node can take. Raising it keeps the owner waiting."""
+FREE_SECONDS = RESPONSES_SECONDS + 30.0
+"""Time limit for that, and the hand-over before it."""
+REMOVAL_SECONDS = 15.0
+"""A node that is being removed takes no layers for this long after its hand-over. The key changes meanwhile."""
+LOOK_SECONDS = 1.0
+GOSSIP_SECONDS = 0.5
+
+
+class Pausing:
+    """The pause of this node; `run` carries it out."""
+
+    def __init__(self, this_node: ThisNode, cache: CacheControl) -> None:
+        self._node, self._cache = this_node, cache
+        self._path = this_node.settings.home / FILE_NAME
+        self.until = 0.0
+        """The end of the pause, in Unix time. A suspend counts towards it."""
+        self._deadline = self._removal_deadline = -math.inf
+        """On this node's monotonic clock, which a change of the system's time does not affect."""
+        self._is_free = self._is_announced = False
+        self._changed = trio.Event()
+        with suppress(OSError, ValueError):
+            self.until, self._deadline = float(self._path.read_text("ascii")), math.inf
+        self._announce()
+        this_node.transport.serve(HAND_OVER, self._on_hand_over)
+
+    @property
+    def is_paused(self) -> bool:
+        return time.time() < self.until and trio.current_time() < self._deadline
+
+    async def pause(self, seconds: float) -> None:
+        """Returns when the memory is free, or the pause is over.
+
+        Raises:
+            NodeLeaving: the agent is about to end.
+        """
+        if self._node.is_leaving:
+            raise NodeLeaving("this node is leaving", do="start it again with `meshinfer up`")
+        await self._set(seconds)
+        await self._until_free()
+
+    async def resume(self) -> None:
+        await self._set(0.0)
+        await trio.sleep(GOSSIP_SECONDS)  # so that the planner of the next request knows
+
+    async def ask_to_hand_over(self, node: NodeId) -> None:
+        """Wait while a node that is about to be removed hands its layers over. A node that does not is left to a failover."""
+
+        async def call() -> None:
+            with suppress(MeshinferError):
+                await self._node.mesh.call(node, HAND_OVER, b"", FREE_SECONDS)
+
+        if node in self._node.mesh.topology().by_id:
+            await unless_silent(self._node, node, call)
+
+    async def models_needing(self, machine: NodeId) -> list[ModelId]:
+        """The stored models that fit into the memory of the mesh only with this machine."""
+        node, found = self._node, list[ModelId]()
+        nodes = [card.emptied for card in node.mesh.topology().nodes]
+        own = [each for each in nodes if each.machine_id == machine]
+        others = [each for each in nodes if each.machine_id != machine and not each.takes_nothing]
+        stored = {held.model_id for card in nodes for held in (*card.models, *card.parts, *card.rank_parts)}
+
+        def needs_it(card: ModelCard) -> bool:
+            chunk_tokens = node.settings.prefill_chunk_tokens
+            without, with_it = (longest_context(card, each, chunk_tokens, "q8") for each in (others, others + own))
+            return with_it > 0 and not without
+
+        for model_id in sorted(stored) if own else ():
+            with suppress(MeshinferError):  # its nodes do not answer
+                if await node.in_thread(partial(needs_it, (await node.model_cards.get(model_id)).card)):
+                    found.append(model_id)
+        return found
+
+    async def run(self, hand_over: Callable[[], Awaitable[None]]) -> None:
+        """Follow the pauses until cancelled. `hand_over` frees all seats."""
+
+        async def free() -> None:
+            while True:  # again, because a lease may have been under way
+                await hand_over()
+                self._is_free = True
+                await trio.sleep(LOOK_SECONDS)
+
+        while True:
+            await self._until(is_paused=True)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(free)
+                await self._until(is_paused=False)
+                nursery.cancel_scope.cancel()
+            self._is_free = False
+
+    async def _until(self, *, is_paused: bool) -> None:
+        watch = self._node.mesh.changes()
+        while self._announce() != is_paused:
+            self._changed = trio.Event()
+            with trio.move_on_after(math.inf if is_paused else LOOK_SECONDS):
+                await (watch.changed() if self._node.own_card().main_node_id else self._changed.wait())
+
+    def _announce(self) -> bool:
+        """Put the wanted state on the card, unless the node is leaving. Returns whether it is paused."""
+        main = self._node.mesh.topology().by_id.get(NodeId(self._node.own_card().main_node_id))
+        is_wanted = main.paused if main else self.is_paused or trio.current_time() < self._removal_deadline
+        if self._node.is_leaving:
+            self._is_announced = False
+        elif is_wanted != self._is_announced:
+            self._is_announced = is_wanted
+            self._node.announce(paused=is_wanted, draining=is_wanted)
+        return self._is_announced
+
+    async def _set(self, seconds: float) -> None:
+        self.until, self._deadline = time.time() + seconds if seconds else 0.0, trio.current_time() + seconds
+        self._announce()
+        self._changed.set()
+        try:
+            await self._node.in_thread(partial(write_atomically, self._path, f"{self.until}\n".encode()))
+        except OSError as error:
+            log.warning("%s cannot be written, so this change ends with the agent: %s", self._path, error)
+
+    async def _until_free(self) -> None:
+        def is_over() -> bool:
+            machine = (card for card in self._node.mesh.topology().nodes if card.machine_id == self._node.node_id)
+            return not self._is_announced or (self._is_free and not any(card.seats for card in machine))
+
+        with trio.move_on_after(FREE_SECONDS):
+            await wait_until(is_over, 0.1)
+
+    async def _on_hand_over(self, caller: NodeId, _payload: bytes) -> bytes:
+        log.warning(
+            "%s has removed this laptop from the mesh. To return, run `meshinfer join CODE` with the new code",
+            self._node.called(caller),
+        )
+        self._removal_deadline = trio.current_time() + FREE_SECONDS + REMOVAL_SECONDS
+        self._announce()
+        self._changed.set()
+        await self._until_free()
+        self._removal_deadline = trio.current_time() + REMOVAL_SECONDS
+        await self._cache.clear(ALL_MODELS, self._node.node_id)  # it has the conversations of other members
+        return b""

@@ -1,0 +1,122 @@
+"""The roster of a mesh: its join code, its members, and the nodes that were removed. Pure.
+
+Each removal makes a new code. Nodes exchange rosters, and merge them:
+
+    the other roster                                the result
+    ──────────────────────────────────────────────  ──────────────────────────────────────────────────────────
+    has the same code and the same removals         the members of both
+    has our code and all our removals               the other one: only a holder of our code can have made it
+    has a code and only removals that we have       our own
+    is concurrent, by an author that is no member   our own: a removed node may have planted it on a stale one
+    is concurrent, and one has all removals         that one, if both have its author as a member
+    is concurrent otherwise                         a new code, for the members that both have
+
+In the last case, each half of a split mesh may have given its code to the node that the other half has removed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from meshinfer.base.bounds import sized
+from meshinfer.base.ids import NodeId
+from meshinfer.base.wire_ids import WireNodeId
+from meshinfer.wire.codec import encode
+
+ROSTER = "roster/1"
+"""Request and reply are a `Roster`. The reply is merged with the request."""
+HAND_OVER = "hand-over/1"
+"""The callee is about to be removed. The empty reply follows when other nodes have its layers."""
+
+MAX_MEMBERS, MAX_REMOVED = 512, 1024
+"""A roster must fit in one control message. A node beyond `MAX_MEMBERS` needs the new code after a removal."""
+MAX_EARLIER_CODES = 32
+"""A node that has missed more changes needs the new code. Each costs 0.1 s at the start, for scrypt."""
+
+Code = Annotated[str, sized(0, 128)]
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node that has proved the mesh key. The other fields are from its card, if that was seen."""
+
+    node_id: WireNodeId
+    name: Annotated[str, sized(0, 128)] = ""
+    main_node_id: Annotated[str, sized(0, 128)] = ""
+    changes_key: bool = False
+
+    @property
+    def machine_id(self) -> NodeId:
+        return NodeId(self.main_node_id or self.node_id)
+
+    @property
+    def called(self) -> str:
+        return self.name or f"node …{self.node_id[-8:]}"
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """Secret: it is sent only to its members."""
+
+    code: Code = field(repr=False)
+    """Empty: a new one has to be made and signed."""
+    members: Annotated[tuple[Member, ...], sized(0, MAX_MEMBERS)] = ()
+    removed: Annotated[tuple[WireNodeId, ...], sized(0, MAX_REMOVED)] = ()
+    """Sorted, with one entry for each removal. A node that has joined again is also among the members."""
+    earlier_codes: Annotated[tuple[Code, ...], sized(0, MAX_EARLIER_CODES)] = field(default=(), repr=False)
+    """The latest first. They admit only members."""
+    author: Annotated[str, sized(0, 128)] = ""
+    """The node that has made the code. Empty until the first removal."""
+    signature: Annotated[bytes, sized(0, 128)] = b""
+    """Of `statement`, by the author."""
+
+    @property
+    def codes(self) -> tuple[str, ...]:
+        return self.code, *self.earlier_codes
+
+    @property
+    def member_ids(self) -> frozenset[NodeId]:
+        return frozenset(each.node_id for each in self.members)
+
+    @property
+    def statement(self) -> bytes:
+        return encode((ROSTER, self.code, self.removed))
+
+    def with_members(self, members: Iterable[Member]) -> Roster:
+        """With these too, as far as there is room. A known member keeps its entry if that has a name."""
+        by_id = {each.node_id: each for each in self.members}
+        for each in members:
+            if each.node_id not in by_id or not by_id[each.node_id].name:
+                by_id[each.node_id] = each
+        return replace(self, members=tuple(by_id.values())[:MAX_MEMBERS])
+
+    def without(self, nodes: Iterable[NodeId]) -> Roster:
+        """The roster after the removal of these nodes. It has no code yet."""
+        gone = set(nodes)
+        members = tuple(each for each in self.members if each.node_id not in gone)
+        return Roster("", members, tuple(sorted((*self.removed, *gone))), self.codes[:MAX_EARLIER_CODES])
+
+    def merged(self, other: Roster) -> Roster:
+        """See the table above. The caller has checked the signature of `other`."""
+        if self._follows(other) or other._follows(self):
+            if (self.code, self.removed) == (other.code, other.removed):
+                return self.with_members(other.members)
+            return self if self._follows(other) else other
+        if other.author not in self.member_ids:
+            return self
+        shared = self.member_ids & other.member_ids
+        removed = tuple(sorted((Counter(self.removed) | Counter(other.removed)).elements()))
+        usable = [each for each in (self, other) if each.removed == removed and each.author in shared]
+        if not usable:
+            result = Roster("", tuple(each for each in self.members if each.node_id in shared), removed)
+        else:
+            result = max(usable, key=lambda each: each.code)
+            result = result.with_members(member for each in usable for member in each.members)
+        codes = dict.fromkeys((self.code, other.code, *self.earlier_codes, *other.earlier_codes))
+        return replace(result, earlier_codes=tuple(each for each in codes if each != result.code)[:MAX_EARLIER_CODES])
+
+    def _follows(self, other: Roster) -> bool:
+        return other.code in self.codes and Counter(other.removed) <= Counter(self.removed)

@@ -1,0 +1,73 @@
+"""The routes that remove a member and pause a node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.wire.roster import Member
+from meshinfer_testing.backend import NODE_IDS, FakeBackend
+from tests.api.api_server import MODEL, running
+
+OTHERS = (
+    Member(NodeId("12D3KooWOldRelease"), "old"),
+    Member(NodeId("12D3KooWAsleep"), "asleep", changes_key=True),
+    Member(NodeId("12D3KooWSecondGpu"), "laptop-1-gpu1", NODE_IDS[1], changes_key=True),
+)
+
+
+def with_members(directory: Path, *members: Member) -> FakeBackend:
+    backend = FakeBackend(directory)
+    backend.roster.roster = backend.roster.roster.with_members(members)
+    return backend
+
+
+async def test_earlier_releases_are_named_beforehand_and_a_laptop_goes_with_its_gpus(tmp_path: Path) -> None:
+    async with running(tmp_path, backend=(backend := with_members(tmp_path, *OTHERS))) as server:
+        backend.pausing.needed_by = [ModelId(MODEL)]
+        preview = (await server.http("GET", "/members/LAPTOP-1")).json()
+        assert (preview["need_code"], preview["needed_by"], backend.roster.roster.removed) == (["old"], [MODEL], ())
+        removal = (await server.http("DELETE", "/members/laptop-1")).json()
+        assert (removal["updated"], removal["away"], removal["need_code"]) == (
+            ["laptop-0", "laptop-2"],
+            ["asleep"],
+            ["old"],
+        )
+        assert backend.pausing.handed_over == [NODE_IDS[1]]
+        assert set(backend.roster.roster.removed) == {NODE_IDS[1], OTHERS[2].node_id}
+        await server.http("DELETE", "/members/laptop-2?now=true")
+        assert backend.pausing.handed_over == [NODE_IDS[1]]
+        assert [each["name"] for each in (await server.http("GET", "/members")).json()["members"]] == [
+            "laptop-0",
+            "old",
+            "asleep",
+        ]
+
+
+@pytest.mark.parametrize(
+    ("name", "status", "text"),
+    [("nobody", 404, "laptop-2"), ("laptop-0", 409, "on another laptop"), ("laptop-1", 400, "KooWTwin")],
+)
+async def test_an_unclear_removal_changes_nothing(tmp_path: Path, name: str, status: int, text: str) -> None:
+    async with running(tmp_path, backend=with_members(tmp_path, Member(NodeId("12D3KooWTwin"), "laptop-1"))) as server:
+        response = await server.http("DELETE", f"/members/{name}")
+        assert (response.status_code, text in response.text) == (status, True)
+        assert server.backend.roster.roster.removed == ()
+
+
+async def test_an_open_mesh_removes_nobody(tmp_path: Path) -> None:
+    async with running(tmp_path) as server:
+        server.backend.roster = None
+        assert "--open" in (await server.http("DELETE", "/members/laptop-1")).text
+
+
+async def test_a_pause_has_an_end_only_if_one_is_given(tmp_path: Path) -> None:
+    async with running(tmp_path) as server:
+        assert (await server.http("PUT", "/pause", json={})).json() == {"paused": True, "until": None, "needed_by": []}
+        assert (await server.http("PUT", "/pause", json={"seconds": 60})).json()[
+            "until"
+        ] == server.backend.pausing.until
+        assert (await server.http("PUT", "/pause", json={"seconds": -1})).status_code == 400
+        assert not (await server.http("DELETE", "/pause")).json()["paused"]

@@ -1,0 +1,51 @@
+"""Keys for clients and the pause, on the page."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from playwright.sync_api import expect
+
+from meshinfer_testing.backend import MODEL_ID, NODE_IDS, Script
+from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+
+
+def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
+    node = start_node(api_key="secret")
+    node.backend.script = Script(answer="Hello, phone.")
+    node.backend.set_card(NODE_IDS[0], api_url=node.url)
+    with open_page(node, "#key=secret") as page:
+        page.get_by_role("link", name="Connect", exact=True).click()
+        for name in ("<b>phone", "tablet"):
+            page.get_by_label("Name of the new key").fill(name)
+            page.get_by_role("button", name="Add a key").click()
+            expect(page.get_by_text(f"This is the key for {name}.")).to_be_visible()
+        expect(page.get_by_role("img", name="QR code of the link")).to_be_visible()
+        assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
+        link = page.get_by_text("/#key=").inner_text()
+        (remove := page.get_by_role("button", name="Remove the key <b>phone")).click()
+        expect(remove).to_have_count(0)
+    with open_page(node, link.removeprefix(f"{node.url}/").strip()) as page:
+        expect(page.get_by_role("navigation", name="Panels").get_by_role("link")).to_have_text(["Chat", "Connect"])
+        assert "key=" not in page.url
+        page.get_by_label("Message", exact=True).fill("Hello")
+        page.keyboard.press("Enter")
+        expect(page.get_by_text("Hello, phone.")).to_be_visible()
+        page.get_by_role("link", name="Connect", exact=True).click()
+        expect(page.get_by_role("heading", level=2)).to_have_text(["Use it from your program"])
+    assert node.backend.requests[0].cache_salt
+
+
+def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
+    node, questions = start_node(), list[str]()
+    node.backend.pausing.needed_by = [MODEL_ID]
+    with open_page(node, "#/mesh") as page:
+        page.once("dialog", lambda dialog: questions.append(dialog.message))
+        page.get_by_label("Duration of the pause").select_option("for 2 hours")
+        page.get_by_role("button", name="Pause", exact=True).click()
+        expect(page.get_by_text("It is paused until")).to_be_visible()
+        assert questions == ["tiny cannot run without laptop-0. Pause anyway?"]
+        page.get_by_role("button", name="Resume").click()
+        expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
+    assert not node.backend.pausing.is_paused
