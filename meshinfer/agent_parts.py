@@ -21,6 +21,8 @@ from meshinfer.base.errors import FileInUse
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.config import Settings
+from meshinfer.mesh.address_book import FILE_NAME as ADDRESS_BOOK
+from meshinfer.mesh.address_book import AddressBook
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
@@ -58,7 +60,7 @@ from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.router import Router
 from meshinfer.transport.shared_port import SharedPort
 from meshinfer.wire.messages import HubModel, ModelInfo
-from meshinfer.wire.roster import Roster
+from meshinfer.wire.roster import Member, Roster
 
 DIAL_SECONDS = 4.5
 """Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
@@ -126,7 +128,10 @@ class AgentNetwork:
         self.roster = None
         """None: the mesh is open."""
         if setup.join_code:
-            roster = setup.membership.roster or Roster(setup.join_code)
+            roster = setup.membership.roster
+            if roster is None:  # after an update from an earlier release
+                known = AddressBook(settings.home / ADDRESS_BOOK).entries()
+                roster = Roster(setup.join_code).with_members(map(Member, known))
             self.roster = RosterKeeper(self.transport, self.keyring, settings.home, roster)
         card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
         main_node_id = setup.further.main_node_id if setup.further else ""

@@ -103,8 +103,8 @@ class FakePause:
     async def ask_to_hand_over(self, node: NodeId) -> None:
         self.handed_over.append(node)
 
-    async def models_needing(self, machine: NodeId) -> list[ModelId]:
-        del machine
+    async def models_needing(self, machine: NodeId, *, takes_files: bool = False) -> list[ModelId]:
+        del machine, takes_files
         return self.needed_by
 
 

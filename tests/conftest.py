@@ -53,6 +53,7 @@ LONG_FILES = (
     "e2e/test_llama_engine.py",
     "releases/test_mixed_mesh.py",
     "e2e/test_failing_devices.py",
+    "e2e/test_sharing.py",
     "e2e/test_coding_agents.py",
 )
 """Each takes over a minute, so they start in the first half. A process reserves up to three files, which no other can take."""

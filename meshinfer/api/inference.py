@@ -119,7 +119,7 @@ class InferenceApi:
                 ask = replace(ask, keep_alive_seconds=None)  # apps send one with every request
             if meant:
                 ask = replace(ask, model_id=meant.model_id)
-                await self._provide(meant, ask)
+                await self._provide(meant, ask, may_store=not key_id)
             generation = Generation(
                 ask, request_id, self._backend, self._library, self._settings, self._metrics, images=self._images
             )
@@ -140,12 +140,12 @@ class InferenceApi:
 
         return respond
 
-    async def _provide(self, meant: MeantModel, ask: GenerationInput) -> None:
+    async def _provide(self, meant: MeantModel, ask: GenerationInput, *, may_store: bool) -> None:
         """Only a request that runs a model takes it from another program. The model itself counts an image's tokens."""
         if ask.only_counted and not any(sources_in(ask.messages)):
             await up_to_date(self._backend, meant)
         elif not (ask.unload and ask.max_new_tokens == 0):
-            await taken(self._backend, meant)
+            await taken(self._backend, meant, may_store=may_store)
 
     @described(for_clients=True)
     async def _cancel(self, request: Request) -> Response:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import trio
 
 from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.client_keys import needs_owner
 from meshinfer.api.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.base.ids import ModelId
@@ -56,9 +57,9 @@ async def usable_model(backend: Backend, name: str) -> MeantModel:
     return meant or MeantModel(model_id_of(name))
 
 
-async def model_to_run(backend: Backend, name: str) -> MeantModel:
+async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -> MeantModel:
     """As `usable_model`. A model that only another program holds is stored, without a download, which raises as a pull does."""
-    return await taken(backend, await usable_model(backend, name))
+    return await taken(backend, await usable_model(backend, name), may_store=may_store)
 
 
 async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
@@ -70,9 +71,11 @@ async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
     return meant
 
 
-async def taken(backend: Backend, meant: MeantModel) -> MeantModel:
-    """As `up_to_date`, and store the model if only another program holds it."""
+async def taken(backend: Backend, meant: MeantModel, *, may_store: bool = True) -> MeantModel:
+    """As `up_to_date`, and store the model if only another program holds it. Without `may_store`, that raises Forbidden."""
     if found := (await up_to_date(backend, meant)).found:
+        if not may_store:
+            raise needs_owner(f"add {found.model_id} to the mesh")
         keep_name = name_keeper(backend, found.name)
         await backend.fetch(found.model_id, lambda _done, _total: None)
         await keep_name(found.model_id)

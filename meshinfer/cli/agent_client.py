@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -303,6 +303,13 @@ def _is_unknown_name(error: BaseException | None) -> bool:
     while error is not None and not isinstance(error, socket.gaierror):
         error = error.__cause__ or error.__context__
     return error is not None
+
+
+def visible_nodes(url: str, api_key: str) -> dict[str, Any]:
+    """The nodes of the mesh, for a command that also works without them. A client's key sees none."""
+    with suppress(MeshinferError):
+        return get(url, api_key, "/topology")["nodes"]
+    return {}
 
 
 def own_node_ids(api: str, api_key: str) -> set[str]:

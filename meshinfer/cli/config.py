@@ -128,6 +128,8 @@ def set_value(
         _check_memory(place, value)
     if isinstance(value, Path) and value.exists() and value.is_dir() != field.endswith("_dir"):
         raise BadInput(f"{value} is not a {'directory' if field.endswith('_dir') else 'file'}")
+    if isinstance(value, Path) and not value.exists() and not field.endswith("_dir"):
+        err.print(f"{value} does not exist. The agent does not start without it.", style="yellow", soft_wrap=True)
     store(place, field, _for_file(field, value, text))
     err.print(f"{shown_name(field)} = {_explained(place, field, value)}", soft_wrap=True)
     _print_notes(place, field)

@@ -9,7 +9,7 @@ import typer
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import NoAgent, get, post
+from meshinfer.cli.agent_client import NoAgent, get, post, visible_nodes
 from meshinfer.cli.agent_lookup import agent_url, meant_model, mesh_names, store_of, usable_context
 from meshinfer.cli.instances import cache_tokens, is_answering, is_embedder
 from meshinfer.cli.mesh_texts import name_of, route
@@ -59,7 +59,7 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
 
     rows: dict[str, dict[str, Any]] = {}
     if found := _loaded(api, home, api_key):
-        nodes = get(found[0], api_key, "/topology")["nodes"]
+        nodes = visible_nodes(found[0], api_key)
         for each in get(found[0], api_key, "/models")["models"]:
             where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
             rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
@@ -110,14 +110,14 @@ def ps(
         *(["INSTANCE"] if verbose else []),
     )
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
-    nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
+    nodes = visible_nodes(url, api_key) if instances else {}
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
     awaited, extras = loaded.get("waiting_for", []), loaded.get("extra_ids", ())
     named = {each["node_id"]: each for each in awaited} | nodes
     for each in instances:
         state = waiting_text(each["model_id"], awaited) or _state(each)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
-        processors = (seat.get("runs_on") or nodes[seat["node_id"]]["accelerator"] for seat in live)
+        processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)
         table.add_row(
             each["model_id"],
             format_bytes(sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])),

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import typer
 
+from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import delete, get, post
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
@@ -37,7 +38,9 @@ def add(
         return
     out.print(answer["key"], soft_wrap=True)
     if not answer["urls"]:
-        steps = "`meshinfer config set api_key`, `meshinfer config set api_host 0.0.0.0` and `meshinfer restart`"
+        steps = "" if api_key else "`meshinfer config set api_key`, "
+        steps += "`meshinfer config set api_host 0.0.0.0` and `meshinfer restart`"
+        err.print("It is not shown again.")
         warn(with_home(f"Other machines cannot reach the API of any node yet. To open this one, run {steps}.", home))
         return
     err.print(printable(f"It is not shown again. It works at {', '.join(answer['urls'])}."), soft_wrap=True)
@@ -70,6 +73,8 @@ def remove(
     name: _Name, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
 ) -> None:
     """Remove a key on all nodes."""
+    if "/" in name or not name.strip(". "):  # it would be another path
+        raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
     answer = delete(agent_url(api, home), api_key, f"/keys/{quote(name, safe='')}")
     if as_json:
         print_json(answer)

@@ -71,6 +71,8 @@ def remove(
     as_json: JsonOption = False,
 ) -> None:
     """Remove a laptop from the mesh, also a lost one, and change the join code. The other laptops follow by themselves."""
+    if not node.strip("./ "):
+        raise BadInput(f"{node!r} names no laptop", do="`meshinfer status` lists them")
     try:
         url = agent_url(api, home)
         preview = get(url, api_key, f"/members/{quote(node, safe='')}")

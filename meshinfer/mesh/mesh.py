@@ -20,6 +20,7 @@ import random
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import assert_never
 
@@ -224,8 +225,7 @@ class Mesh:
         )
         if roster:
             own_card.update(changes_key=True)
-            roster.begin_with(self._address_book.entries())
-            roster.on_removal = self._forget
+            roster.on_removal, roster.on_warning = self._forget, partial(own_card.warn, "removed")
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -510,9 +510,12 @@ class Mesh:
         elif own.routes:
             for node in sorted(members.keys() - peers - {self._own}):
                 self._unreached.runs(node, members[node].name, members[node].platform, now, HOUSEKEEPING_SECONDS)
-        self._unreached.forget(peers)
+        self._unreached.forget(
+            peers.union(filter(self.is_removed, self._roster.roster.removed) if self._roster else ())
+        )
         other, warning = self._unreached.oldest(now), ""
-        if other and not own.warning.startswith((REFUSED, BLOCKED)):  # those name the cause
+        is_outcast = self._roster is not None and self._roster.is_outcast
+        if other and not is_outcast and not own.warning.startswith((REFUSED, BLOCKED)):  # those name the cause
             warning = no_path(own.name, other.name, own.platform, other.platform)
         if warning != self._no_path:
             self._no_path = warning

@@ -9,7 +9,7 @@ A peer is disconnected if it does not confirm the current code. A member then re
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,15 +22,12 @@ from meshinfer.base.ids import NodeId
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.topology.card import NodeCard
 from meshinfer.transport.base import Transport
-from meshinfer.transport.keyring import Keyring
+from meshinfer.transport.keyring import CATCH_UP_SECONDS, Keyring
 from meshinfer.transport.mesh_key import MeshKey, key_of, new_join_code, store_roster
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.roster import MAX_MEMBERS, MAX_REMOVED, ROSTER, Member, Roster
+from meshinfer.wire.roster import MAX_MEMBERS, MAX_REMOVED, REMOVED, ROSTER, Member, Roster
 
 log = logging.getLogger(__name__)
-
-EXCHANGE_SECONDS = 8.0
-"""The callee may have to derive all earlier keys. Raising it keeps a stalled peer with an old key connected for longer."""
 
 
 class RosterKeeper:
@@ -50,7 +47,8 @@ class RosterKeeper:
         self.roster = self._stored = roster
         self.on_removal: Callable[[frozenset[NodeId]], None] = lambda _nodes: None
         """Called with the nodes that are no members any more."""
-        self._is_new = not roster.members
+        self.on_warning: Callable[[str], None] = lambda _text: None
+        self._removed_by: NodeId | None = None
         self._changes, self._changing = ChangeSignal(), trio.Lock()
         self._version = 0
         """Rises with each change that peers need."""
@@ -62,23 +60,23 @@ class RosterKeeper:
         """Members whose roster does not merge with ours. Only the current key admits them."""
         self._member_ids = self._gone = frozenset[NodeId]()
         self._use(roster.with_members([Member(transport.node_id, changes_key=True)]))
-        keyring.on_proof = self._on_proof
+        keyring.on_proof, keyring.on_rejection = self._on_proof, self._on_rejection
         transport.serve(ROSTER, self._on_roster)
 
     @property
     def mesh_id(self) -> str:
         return self._keyring.current.mesh_id
 
+    @property
+    def is_outcast(self) -> bool:
+        """Whether a member has said that this node was removed."""
+        return self._removed_by is not None
+
     def is_member(self, node: NodeId) -> bool:
         return node in self._member_ids
 
     def is_removed(self, node: NodeId) -> bool:
         return node in self._gone
-
-    def begin_with(self, nodes: Iterable[NodeId]) -> None:
-        """Take these nodes as members if no roster was stored, as after an update from an earlier release."""
-        if self._is_new:
-            self._use(self.roster.with_members(map(Member, nodes)))
 
     def describe(self, card: NodeCard) -> None:
         """Update a member's entry from its card. A card alone makes no member, because a stale peer may pass on any."""
@@ -103,7 +101,7 @@ class RosterKeeper:
                     raise Refused(f"a mesh remembers at most {MAX_REMOVED} removals", do="set up a new one")
                 await self._adopt(self.roster.without(nodes), must_store=True)
         watch = self._changes.watch()
-        with trio.move_on_after(EXCHANGE_SECONDS):
+        with trio.move_on_after(CATCH_UP_SECONDS):
             while self._transport.peers() - self._up_to_date():
                 await watch.changed()
         return self._up_to_date() | {self._transport.node_id}
@@ -131,18 +129,36 @@ class RosterKeeper:
         return frozenset(peer for peer, mesh_id in self._holds.items() if mesh_id == self.mesh_id)
 
     def _on_proof(self, peer: NodeId, key: MeshKey) -> None:
-        self._holds[peer] = key.mesh_id
         if key.mesh_id == self.mesh_id:
+            self._confirm(peer)
             self._unrelated.discard(peer)
             self._use(self.roster)
+        else:
+            self._holds.pop(peer, None)
+            self._keyring.stale.setdefault(peer, trio.Event())
+        if peer == self._removed_by:
+            self._removed_by = None
+            self.on_warning("")
         self.connected(peer)
+
+    def _confirm(self, peer: NodeId) -> None:
+        """`peer` has the current key."""
+        self._holds[peer] = self.mesh_id
+        if peer in self._keyring.stale:
+            self._keyring.stale.pop(peer).set()
+
+    def _on_rejection(self, peer: NodeId) -> None:
+        if self.is_member(peer) and not self.is_outcast:
+            self._removed_by = peer
+            log.warning("%s", REMOVED)
+            self.on_warning(REMOVED)
 
     async def _exchange(self, peer: NodeId) -> None:
         version = self._told[peer] = self._version
         reply = None
         try:
             if self.is_member(peer):
-                reply = decode(Roster, await self._transport.call(peer, ROSTER, encode(self.roster), EXCHANGE_SECONDS))
+                reply = decode(Roster, await self._transport.call(peer, ROSTER, encode(self.roster), CATCH_UP_SECONDS))
                 await self._merge(peer, reply)
         except MeshinferError as error:  # such as from an earlier release
             log.debug("no exchange of rosters with %s: %s", peer, error)
@@ -168,7 +184,7 @@ class RosterKeeper:
                 if self.is_member(peer):
                     await self._adopt(self.roster.merged(other))
                     if other.code == self.roster.code:
-                        self._holds[peer] = self.mesh_id
+                        self._confirm(peer)
 
     async def _adopt(self, roster: Roster, *, must_store: bool = False) -> None:
         if not roster.code:
@@ -195,7 +211,7 @@ class RosterKeeper:
         before = self.roster.codes, self.roster.removed, self._member_ids
         self.roster, self._member_ids = roster, roster.member_ids
         self._gone = frozenset(roster.removed) - self._member_ids
-        self._keyring.members = self._member_ids - self._unrelated
+        self._keyring.members, self._keyring.removed = self._member_ids - self._unrelated, self._gone
         self._version += before != (roster.codes, roster.removed, self._member_ids)
         self._changes.notify()
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,11 +14,13 @@ import msgspec
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.disk import paths_like
 from meshinfer.system.files import read_file, write_atomically
-from meshinfer.wire.model_records import ModelRecord
+from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
 
 log = logging.getLogger(__name__)
 
 DIRECTORY = "model-names"
+_KEYS_MESH_FILE = "client-keys-mesh"
+"""In the home: the id of the mesh to which the stored keys of clients belong."""
 
 
 def read_records(home: Path) -> list[ModelRecord]:
@@ -34,8 +37,27 @@ def read_records(home: Path) -> list[ModelRecord]:
 def write_records(home: Path, records: Iterable[ModelRecord]) -> None:
     """Blocks. Raises OSError."""
     for record in records:
-        name = digest_hex(*(part.encode() for part in record.slot))
-        write_atomically(home / DIRECTORY / f"{name}.json", record.to_json())
+        write_atomically(_path_of(home, record), record.to_json())
+
+
+def records_in_mesh(home: Path, mesh_ids: Sequence[str]) -> list[ModelRecord]:
+    """As `read_records`, but deletes the keys of clients if the node has moved to another mesh. The current id comes first."""
+    records, path, stored_id = read_records(home), home / _KEYS_MESH_FILE, ""
+    with suppress(OSError, ValueError):
+        stored_id = path.read_text("ascii").strip()
+    foreign = [each for each in records if each.kind == CLIENT_KEY and stored_id not in {"", *mesh_ids}]
+    try:
+        for record in foreign:
+            _path_of(home, record).unlink(missing_ok=True)
+        if stored_id != mesh_ids[0]:
+            write_atomically(path, f"{mesh_ids[0]}\n".encode())
+    except OSError as error:
+        log.debug("%s cannot be written: %s", path, error)
+    return [each for each in records if each not in foreign]
+
+
+def _path_of(home: Path, record: ModelRecord) -> Path:
+    return home / DIRECTORY / f"{digest_hex(*(part.encode() for part in record.slot))}.json"
 
 
 def stamped(records: Iterable[ModelRecord], known: Iterable[ModelRecord]) -> list[ModelRecord]:

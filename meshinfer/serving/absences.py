@@ -77,7 +77,7 @@ class NodeAway(NoRoom):
         remedy += f"; `meshinfer pull {model_id}` gets another copy" if lacks_files else ""
         state = "missing"
         if all(each.card.paused for each in absent):
-            state, remedy = "paused", "run `meshinfer resume` there"
+            state, remedy = "paused", f"run `meshinfer resume` on {self.names}"
         super().__init__(f"{model_id} needs {self.names}, which {verb} been {state} since {since}", do=remedy)
 
 

@@ -20,12 +20,13 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import longest_context
+from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.caches.exchange import unless_silent
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.cache_rules import ALL_MODELS
-from meshinfer.wire.roster import HAND_OVER
+from meshinfer.wire.roster import HAND_OVER, REMOVED
 
 log = logging.getLogger(__name__)
 
@@ -87,18 +88,20 @@ class Pausing:
         if node in self._node.mesh.topology().by_id:
             await unless_silent(self._node, node, call)
 
-    async def models_needing(self, machine: NodeId) -> list[ModelId]:
-        """The stored models that fit into the memory of the mesh only with this machine."""
+    async def models_needing(self, machine: NodeId, *, takes_files: bool = False) -> list[ModelId]:
+        """The stored models that need this machine's memory. With `takes_files`, also those that need its files."""
         node, found = self._node, list[ModelId]()
         nodes = [card.emptied for card in node.mesh.topology().nodes]
         own = [each for each in nodes if each.machine_id == machine]
-        others = [each for each in nodes if each.machine_id != machine and not each.takes_nothing]
+        rest = [each for each in nodes if each.machine_id != machine]
+        others = [each for each in rest if not each.takes_nothing]
         stored = {held.model_id for card in nodes for held in (*card.models, *card.parts, *card.rank_parts)}
 
         def needs_it(card: ModelCard) -> bool:
             chunk_tokens = node.settings.prefill_chunk_tokens
             without, with_it = (longest_context(card, each, chunk_tokens, "q8") for each in (others, others + own))
-            return with_it > 0 and not without
+            has_only_copy = missing_layers(rest, card) and not missing_layers(nodes, card)
+            return with_it > 0 and (not without or bool(takes_files and has_only_copy))
 
         for model_id in sorted(stored) if own else ():
             with suppress(MeshinferError):  # its nodes do not answer
@@ -158,11 +161,8 @@ class Pausing:
         with trio.move_on_after(FREE_SECONDS):
             await wait_until(is_over, 0.1)
 
-    async def _on_hand_over(self, caller: NodeId, _payload: bytes) -> bytes:
-        log.warning(
-            "%s has removed this laptop from the mesh. To return, run `meshinfer join CODE` with the new code",
-            self._node.called(caller),
-        )
+    async def _on_hand_over(self, _caller: NodeId, _payload: bytes) -> bytes:
+        log.warning("%s", REMOVED)
         self._removal_deadline = trio.current_time() + FREE_SECONDS + REMOVAL_SECONDS
         self._announce()
         self._changed.set()

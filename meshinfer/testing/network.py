@@ -482,6 +482,8 @@ class SimTransport:
         if common:
             self.keyring.on_proof(other.node_id, common)
             other.keyring.on_proof(self._node_id, common)
+        elif self._node_id in other.keyring.removed:
+            self.keyring.on_rejection(other.node_id)
         return common is not None
 
     def deliver(self, event: PeerConnected | PeerDisconnected | KeyCopied) -> None:
@@ -535,6 +537,8 @@ class SimTransport:
         if handler is None:
             raise Refused(f"method {method!r} is not known here", expected=f"one of {', '.join(self._handlers)}")
         self._calls_served += 1
+        if self.keyring:
+            await self.keyring.admit_call(caller, method)
         answer = await handler(caller, payload)
         if len(answer) > MAX_MESSAGE_BYTES:
             raise ProtocolError(

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
+import trio
+
+from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.transport.mesh_key import MeshKey
+from meshinfer.wire.roster import ROSTER
+
+CATCH_UP_SECONDS = 8.0
+"""A stale member may have to derive many keys. Raising it keeps a stalled one connected for longer."""
 
 
 class Keyring:
@@ -14,6 +21,11 @@ class Keyring:
     def __init__(self, current: MeshKey) -> None:
         self.current = current
         self.members: Collection[NodeId] = ()
+        self.removed: Collection[NodeId] = ()
+        self.stale: dict[NodeId, trio.Event] = {}
+        """Members that were admitted by an earlier key. Each event is set when its member has caught up."""
+        self.on_rejection: Callable[[NodeId], None] = lambda _peer: None
+        """Called when a peer says that this node was removed."""
         self.on_proof: Callable[[NodeId, MeshKey], None] = lambda _peer, _key: None
         """Called when a peer has proved a key, before its connection is used."""
         self.on_change: list[Callable[[], None]] = []
@@ -22,6 +34,14 @@ class Keyring:
     def keys_for(self, peer: NodeId) -> tuple[MeshKey, ...]:
         """The current key first."""
         return (self.current, *self._earlier) if peer in self.members else (self.current,)
+
+    async def admit_call(self, peer: NodeId, method: str) -> None:
+        """Wait while `peer` is stale: it may still be connected to a removed node, and pass the reply on. Raises Refused."""
+        if method != ROSTER and (caught_up := self.stale.get(peer)) is not None:
+            with trio.move_on_after(CATCH_UP_SECONDS):
+                await caught_up.wait()
+            if peer in self.stale:
+                raise Refused("the caller does not have the current mesh key")
 
     def change(self, keys: Iterable[MeshKey]) -> None:
         """Replace all keys. The first is the current one."""

@@ -17,7 +17,7 @@ protocol runs on the connection, each side sends two messages of fixed size over
 The proof takes two round trips. This node sends at most 54 bytes to a non-member that dials it.
 
 If the tags differ, one side may have missed a removal. After the hello, both then send the tags of all keys that they accept
-from this peer, and prove a common one. Earlier releases hang up instead.
+from this peer, and prove a common one. Earlier releases hang up instead. One bit tells a peer that it was removed.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ VERSION = 1
 _MAGIC = b"mesh"
 _HELLO = struct.Struct(">4sB8s32s")
 _MAC_BYTES, _TAG_BYTES = 32, 8
+_REMOVED_BIT = 0x80
 _PURPOSE = b"membership"
 
 Role = Literal["dialler", "acceptor"]
@@ -43,13 +44,24 @@ class NotProved(Exception):
     """The other side is not a member of this mesh or speaks another version. The text says which."""
 
 
+class WasRemoved(NotProved):
+    """The other side says that this node was removed."""
+
+
 async def prove_membership(
-    channel: Stream, key: MeshKey, role: Role, own_id: bytes, peer_id: bytes, earlier: Sequence[MeshKey] = ()
+    channel: Stream,
+    key: MeshKey,
+    role: Role,
+    own_id: bytes,
+    peer_id: bytes,
+    earlier: Sequence[MeshKey] = (),
+    *,
+    is_removed: bool = False,
 ) -> MeshKey:
     """Prove this node's membership to the peer and check the peer's. Returns the key used. The caller sets the deadline.
 
     `own_id` and `peer_id` are libp2p peer ids as bytes; `peer_id` is the one that Noise authenticated. `earlier` are
-    further keys that admit this peer.
+    further keys that admit this peer. With `is_removed`, a peer without the key learns why it is refused.
 
     Raises:
         NotProved: the caller must refuse the peer.
@@ -58,7 +70,7 @@ async def prove_membership(
     await channel.write(_HELLO.pack(_MAGIC, VERSION, _tag(key), own_nonce))
     peer_tag, peer_nonce = _read_hello(await _read_exactly(channel, _HELLO.size))
     if peer_tag != _tag(key):
-        key = await _common_key(channel, (key, *earlier))
+        key = await _common_key(channel, (key, *earlier), _REMOVED_BIT * is_removed)
     if role == "dialler":
         transcript = (own_nonce, peer_nonce, own_id, peer_id)
         await channel.write(_mac(key, "dialler", transcript))
@@ -74,16 +86,18 @@ def _tag(key: MeshKey) -> bytes:
     return key.mac(b"mesh tag")[:_TAG_BYTES]
 
 
-async def _common_key(channel: Stream, keys: Sequence[MeshKey]) -> MeshKey:
+async def _common_key(channel: Stream, keys: Sequence[MeshKey], flags: int) -> MeshKey:
     own = {_tag(key): key for key in keys}
     try:
-        await channel.write(bytes([len(own)]) + b"".join(own))
+        await channel.write(bytes([len(own) | flags]) + b"".join(own))
         (count,) = await read_exactly(channel, 1)
-        tags = await read_exactly(channel, count * _TAG_BYTES)
+        tags = await read_exactly(channel, (count & ~_REMOVED_BIT) * _TAG_BYTES)
     except Exception:  # noqa: BLE001 - an earlier release has hung up, which each layer of libp2p reports differently
-        tags = b""
+        count, tags = 0, b""
     if common := own.keys() & {tags[start : start + _TAG_BYTES] for start in range(0, len(tags), _TAG_BYTES)}:
         return own[min(common)]
+    if count & _REMOVED_BIT:
+        raise WasRemoved("it has removed this node from its mesh")
     raise NotProved("it belongs to another mesh: if the two should be one, run `meshinfer join CODE` on one of them")
 
 

@@ -183,7 +183,7 @@ class OwnMesh:
     addresses: tuple[str, ...] = ()
     """Those that came with the code, if it was given as an invitation."""
     roster: Roster | None = None
-    """The stored one. None if this node has not run in this mesh yet."""
+    """The stored one, or an empty one in a new mesh. None if the home has never had one."""
     earlier_keys: tuple[MeshKey, ...] = ()
 
 
@@ -228,6 +228,9 @@ def join(home: Path, text: str) -> OwnMesh:
         BadInput: `text` is not a join code.
     """
     code = parse_join_code(text, suggest=True)
+    with suppress(BadInput):  # a damaged file is replaced
+        if _stored_code(home) not in {None, code}:  # so that the laptops of the previous mesh do not count as members
+            write_secret(home / _ROSTER_FILE, msgspec.json.encode(Roster(code.reveal())), replace=False)
     write_secret(home / _CODE_FILE, f"{code.reveal()}\n".encode(), replace=True)
     joined = replace(_member(home, code, "home"), addresses=split_invitation(text)[1])
     if joined.addresses:
@@ -279,6 +282,8 @@ def _member(home: Path, code: JoinCode, source: Literal["made", "home", "file", 
     roster = _roster_with(home, code)
     codes = roster.codes if roster else (code.reveal(),)
     key, *earlier = map(key_of, codes)
+    if roster is None and (source == "made" or (home / _ROSTER_FILE).exists()):
+        roster = Roster(codes[0])
     return OwnMesh(key, JoinCode(tuple(codes[0].split("-"))), source, (), roster, tuple(earlier))
 
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from meshinfer.system.programs import Shell, user_shell
-from meshinfer.transport.mesh_key import JoinCode, MeshKey
+
+if TYPE_CHECKING:
+    from meshinfer.transport.mesh_key import JoinCode
 
 SHARE_PORT = 8000
 """Easy to type on the other laptop."""
@@ -14,7 +18,9 @@ def share_path(code: JoinCode) -> str:
 
     The code itself cannot be the path, because the connection is not encrypted.
     """
-    return f"/{MeshKey.from_join_code(code).mac(b'share path')[:5].hex()}"
+    from meshinfer.transport.mesh_key import key_of  # noqa: PLC0415 - `--help` imports this module
+
+    return f"/{key_of(code.reveal()).mac(b'share path')[:5].hex()}"
 
 
 def install_command(address: str, shell: Shell | None = None) -> str:

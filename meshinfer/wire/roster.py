@@ -30,6 +30,7 @@ ROSTER = "roster/1"
 """Request and reply are a `Roster`. The reply is merged with the request."""
 HAND_OVER = "hand-over/1"
 """The callee is about to be removed. The empty reply follows when other nodes have its layers."""
+REMOVED = "this laptop was removed from its mesh. To return, run `meshinfer join CODE` with the new code"
 
 MAX_MEMBERS, MAX_REMOVED = 512, 1024
 """A roster must fit in one control message. A node beyond `MAX_MEMBERS` needs the new code after a removal."""

@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -15,8 +16,11 @@ import trio
 from starlette.responses import Response
 
 from meshinfer.api.admin.health import HealthApi
+from meshinfer.api.client_keys import new_key
 from meshinfer.api.routing import route
 from meshinfer.base.polling import wait_until
+from meshinfer.models.record_files import records_in_mesh, write_records
+from meshinfer.wire.model_records import OWN, ModelRecord
 from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.api_server import ASK, MODEL, Server, running
 
@@ -26,7 +30,7 @@ FOR_CLIENTS = {
     *(f"POST /v1/{path}" for path in ("chat/completions", "completions", "messages", "messages/count_tokens")),
     *(f"POST /api/{path}" for path in ("chat", "generate", "embed", "embeddings", "show")),
     *(f"POST {path}" for path in ("/v1/embeddings", "/v1/rerank", "/v2/rerank", "/tokenize", "/detokenize")),
-    *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model_id}", "/models", "/events")),
+    *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model_id}", "/models", "/instance", "/events")),
     *(f"GET /api/{path}" for path in ("tags", "ps", "version")),
     "POST /v1/responses",
     "GET /v1/responses/{response_id}",
@@ -157,6 +161,23 @@ async def test_a_client_neither_unloads_nor_keeps_a_model_loaded(tmp_path: Path)
             body = {**ASK, "stream": False, "keep_alive": keep_alive}
             assert (await node.ask(node.ann, "POST", "/api/chat", body)).status_code == 200
         assert node.backend.keep_alive == {}
+
+
+async def test_a_client_takes_no_model_from_another_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = SimpleNamespace(model_id="only/there", name="only/there")
+    monkeypatch.setattr("meshinfer.api.model_lookup.find_model", lambda _name: found)
+    async with keyed(tmp_path) as node:
+        for path, body in (("/v1/chat/completions", ASK), ("/v1/embeddings", {"input": "text"})):
+            response = await node.ask(node.ann, "POST", path, {**body, "model": "only/there"})
+            assert (response.status_code, "add only/there to the mesh" in response.text) == (403, True)
+
+
+async def test_keys_stay_with_their_mesh_also_after_its_key_has_changed(tmp_path: Path) -> None:
+    key, name = new_key("ann")[1], ModelRecord(OWN, "clerk", MODEL)
+    records_in_mesh(tmp_path, ["first"])
+    write_records(tmp_path, [key, name])
+    assert key in records_in_mesh(tmp_path, ["second", "first"])
+    assert records_in_mesh(tmp_path, ["another"]) == records_in_mesh(tmp_path, ["another"]) == [name]
 
 
 async def test_each_key_has_its_own_salt_whatever_its_program(tmp_path: Path) -> None:

@@ -16,13 +16,14 @@ import pytest
 import trio
 
 from meshinfer.base.errors import PeerLost
+from meshinfer.testing.agent_process import RunningAgent
 from meshinfer.transport.addresses import parse_address
 from meshinfer.transport.libp2p import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.shared_port import greet
 from meshinfer_testing.chaos import OTHER_FORMS
 from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
-from tests.e2e.mesh import FRANCE, PLACE_SECONDS, SETTLE_SECONDS
+from tests.e2e.mesh import FRANCE, PLACE_SECONDS, SETTLE_SECONDS, RunningAnswer
 from tests.transport.real_transports import OTHER_KEY
 
 pytestmark = [
@@ -194,3 +195,30 @@ def test_own_models_pass_a_firewall_and_a_gap(room: Room) -> None:
         room.machines.switch_on("ben")
         wait_for("they agree", 2 * SETTLE_SECONDS, lambda: own(anna) == own(ben) == {"new:latest"})
         assert anna.show("new").modelfile == ben.show("new").modelfile
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_relayed_laptop_is_removed_and_an_absent_one_is_relayed_with_the_new_key(room: Room) -> None:
+    for name, inbound in (("n0", "open"), ("n1", "drop"), ("n2", "nat"), ("n3", "drop")):
+        start(room, name, inbound)
+    room.wait_settled()
+    relay, remover, removed, absent = room.agents.values()
+
+    def sees(agent: RunningAgent, *others: RunningAgent) -> bool:
+        return get(agent, "/topology")["nodes"].keys() == {each.node_id for each in (agent, *others)}
+
+    room.place([remover.node_id, removed.node_id])
+    room.machines.switch_off("n3")
+    wait_for("n3 is lost", SETTLE_SECONDS, lambda: sees(remover, relay, removed))
+    running = RunningAnswer(remover.url, "Write a long story about a laptop.", 200)
+    assert running.started.wait(120), "no first tokens"
+    removal = HTTP.delete(f"{remover.url}/members/n2", timeout=PLACE_SECONDS).json()
+    assert (sorted(removal["updated"]), removal["away"]) == (["n0", "n1"], ["n3"])
+    assert running.answer()
+    room.machines.switch_on("n3")
+    wait_for("n3 is back", SETTLE_SECONDS, lambda: sees(absent, relay, remover) and sees(removed))
+    wait_for("n0 relays", SETTLE_SECONDS, lambda: link(room, "n1", "n3").get("relay") == relay.node_id)
+    room.leave("n2")
+    room.place([remover.node_id, absent.node_id])
+    assert "Paris" in ask(room, "n3").text

@@ -69,6 +69,8 @@ def test_a_key_works_at_another_node_over_https_with_its_own_cache(mesh: LocalMe
 
         assert [has_hit(each) for each in ("none", key, key, "none")] == [False, False, True, True]
         assert client.post("/invitation", headers={"x-api-key": key}).status_code == 403
+        for command in (["list"], ["ps"], ["connect", "claude"]):
+            assert MODEL in run(mesh, "ben", *command, "--api-key", key)
         run(mesh, "cleo", "keys", "remove", "phone")
         assert client.get("/v1/models", headers={"x-api-key": key}).status_code == 401
     mesh.delete_all("ada")
@@ -76,9 +78,9 @@ def test_a_key_works_at_another_node_over_https_with_its_own_cache(mesh: LocalMe
 
 def test_a_paused_laptop_has_no_runner_and_still_asks(mesh: LocalMesh) -> None:
     mesh.place("ada", 2, layers={"ada": 15, "ben": 15})
-    assert (pids := [each["pid"] for each in mesh.runners("ada")])
+    (runner,) = mesh.runners("ada")
     assert "Paused for 60 min" in run(mesh, "ada", "pause", "1h")
-    wait_until(lambda: not any(map(psutil.pid_exists, pids)), SETTLE_SECONDS, "its runner has ended")
+    wait_until(lambda: not psutil.pid_exists(runner["pid"]), SETTLE_SECONDS, "its runner has ended")
     assert mesh.runners("ada") == []
     assert "Paris" in ask(mesh.url("ada"), FRANCE)
     assert all(seat["node_id"] != mesh.node_id("ada") for each in instances(mesh.url("ada")) for seat in each["seats"])
@@ -93,7 +95,7 @@ async def assert_refused(home: Path, key: MeshKey, node_id: str, address: str) -
     transport = Libp2pTransport(Libp2pSettings(home, key, "127.0.0.1"))
     async with trio.open_nursery() as nursery:
         await nursery.start(transport.run)
-        with pytest.raises(MeshinferError, match="another mesh"):
+        with pytest.raises(MeshinferError, match="has removed this node" if home.name == "same" else "another mesh"):
             await transport.dial(address, None, 30)
         nursery.cancel_scope.cancel()
     host, _, port = address.partition(":")
@@ -117,7 +119,7 @@ def test_a_laptop_is_removed_during_a_response_while_another_sleeps(mesh: LocalM
         sleeper.signal(signal.SIGCONT)
     mesh.wait_settled("ada", "cleo")
     mesh.wait_settled("ben")
-    assert "has removed this laptop" in mesh.agents["ben"].log()
+    wait_until(lambda: "was removed" in run(mesh, "ben", "status"), SETTLE_SECONDS, "ben knows")
     codes = {name: HTTP.post(f"{mesh.url(name)}/invitation").json()["join_code"] for name in mesh.agents}
     assert codes["ada"] == codes["cleo"] != codes["ben"] == old_code
     assert all(codes["ada"] not in each.log() for each in mesh.agents.values())
@@ -134,6 +136,7 @@ def test_a_laptop_is_removed_during_a_response_while_another_sleeps(mesh: LocalM
     mesh.wait_settled("ada", "cleo")
     assert "Paris" in ask(mesh.url("cleo"), FRANCE)
     assert [each["name"] for each in get(mesh.url("cleo"), "/members")["members"]].count("ben") == 0
+    assert not any("no connection opens" in each.log() for each in mesh.agents.values())
     assert "--yes" in meshinfer("remove", "cleo", home=mesh.directory / "ada").stderr
     assert "Removed cleo." in run(mesh, "ada", "remove", "cleo", "--now", "--yes")
     mesh.wait_settled("ada")

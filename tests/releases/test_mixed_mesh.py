@@ -13,9 +13,10 @@ import platformdirs
 import pytest
 
 from meshinfer.system.files import write_atomically
-from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group, instances
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
-from tests.e2e.mesh import FRANCE, IS_EXACT, RunningAnswer, ask
+from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, RunningAnswer, ask
 
 LAST_RELEASE = "3ad14132e91730f4fa6f93c245f915c756131dba"
 ROOT = Path(__file__).parents[2]
@@ -47,6 +48,9 @@ def archive_of_release() -> bytes:
 class OneOldNode(OneMachine):
     """n1 runs the last release, and has to fetch its layers."""
 
+    join_code = ""
+    """For n1, in place of the group's."""
+
     def _furnish(self, name: str) -> None:
         if name == "n1":
             (self.directory / name / "models").mkdir()
@@ -57,7 +61,8 @@ class OneOldNode(OneMachine):
 
     def prefix(self, name: str) -> tuple[str, ...]:
         path = f"PYTHONPATH={self.directory / 'release'}:{os.environ['PYTHONPATH']}"
-        return ("env", "-u", "PYTHONDONTWRITEBYTECODE", "PYTHONSAFEPATH=1", path) if name == "n1" else ()
+        code = [f"{JOIN_CODE_VARIABLE}={self.join_code}"] if self.join_code else []
+        return ("env", "-u", "PYTHONDONTWRITEBYTECODE", "PYTHONSAFEPATH=1", path, *code) if name == "n1" else ()
 
 
 def stages(group: AgentGroup[OneOldNode]) -> list[str]:
@@ -86,3 +91,20 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
         group.kill("n1")
         assert running.answer() == story or not IS_EXACT
         assert set(stages(group)) == {new.node_id}
+
+
+@pytest.mark.ci
+@pytest.mark.posix("it starts the old node with env")
+def test_the_old_version_is_named_before_a_removal_and_joins_with_the_new_code(model_store: Path) -> None:
+    with agent_group(OneOldNode, model_store, 0) as group:
+        group.options = ("--set", "spare_runner=false")
+        new, _, _ = map(group.start, ("n0", "n1", "n2"))
+        group.wait_settled()
+        group.kill("n2")
+        assert get(new, "/members/n2")["need_code"] == ["n1"]
+        assert HTTP.delete(f"{new.url}/members/n2").json()["need_code"] == ["n1"]
+        wait_for("n1 is out", SETTLE_SECONDS, lambda: len(get(new, "/topology")["nodes"]) == 1)
+        group.kill("n1")
+        group.machines.join_code = HTTP.post(f"{new.url}/invitation").json()["join_code"]
+        group.start("n1")
+        group.wait_settled()

@@ -58,6 +58,16 @@ async def test_a_model_that_needs_the_node_finishes_its_response_and_returns_wit
         assert await cluster.ask(asked, cluster.request((6,), 4)) == exact_answer((6,), 7, 4)
 
 
+async def test_the_only_copy_of_a_model_matters_for_a_removal_but_not_for_a_pause(autojump_clock) -> None:
+    async with three_of(4) as cluster:
+        holder, *others = cluster.nodes
+        for node in others:
+            node.serving.this_node.announce(models=())
+        await trio.sleep(1)
+        assert await holder.serving.pausing.models_needing(holder.node_id) == []
+        assert await holder.serving.pausing.models_needing(holder.node_id, takes_files=True) == [cluster.model.model_id]
+
+
 async def test_a_pause_outlasts_a_restart_until_it_is_ended(autojump_clock) -> None:
     async with three_of(1) as cluster:
         node = cluster.nodes[0]

@@ -16,7 +16,8 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.transport.mesh_key import MeshKey, key_of, store_roster
 from meshinfer.wire.codec import encode
-from meshinfer.wire.roster import ROSTER, Member
+from meshinfer.wire.messages import VIEW_DIGESTS
+from meshinfer.wire.roster import REMOVED, ROSTER, Member
 from tests import slow_except
 from tests.sim.test_leaving import place_on
 
@@ -134,6 +135,20 @@ async def test_a_removed_node_gains_nothing_by_a_roster_on_a_stale_member(
         await trio.sleep(10)
         cluster.network.heal()
         await assert_one_mesh(cluster, [first, stale], [removed])
+
+
+async def test_a_stale_member_gets_no_reply_before_it_has_dropped_the_removed_node(autojump_clock) -> None:
+    async with mesh_of(3) as cluster:
+        first, stale, removed = cluster.nodes
+        cluster.network.cut([first.node_id], ids(cluster.nodes[1:]))
+        await first.roster.remove([removed.node_id])
+        await trio.sleep(10)
+        cluster.network.heal()
+        await stale.transport.dial(first.transport.addresses()[0], first.node_id, 5)
+        await stale.transport.call(first.node_id, VIEW_DIGESTS, b"", 5)
+        assert first.transport.keyring.stale == {}
+        assert removed.node_id not in stale.transport.peers()
+        await cluster.until(lambda: removed.serving.this_node.own_card().warning == REMOVED)
 
 
 async def test_a_roster_in_anothers_name_is_refused(autojump_clock) -> None:

@@ -81,8 +81,12 @@ def test_a_roster_of_another_mesh_or_a_damaged_one_is_not_used(tmp_path: Path) -
     store_roster(tmp_path, Roster(NEW_CODE, earlier_codes=("another",)))
     for damaged in (b"", b"\xff{"):
         own = load_or_make(tmp_path, environment={})
-        assert (own.code.reveal(), own.roster) == (OLD_CODE, None)
+        assert (own.code.reveal(), own.roster) == (OLD_CODE, Roster(OLD_CODE))
         (tmp_path / "roster.json").write_bytes(damaged)
+
+
+def test_only_a_home_that_stays_in_its_mesh_takes_members_from_its_address_book(tmp_path: Path) -> None:
+    assert [join(tmp_path, code).roster for code in (OLD_CODE, OLD_CODE, NEW_CODE)] == [None, None, Roster(NEW_CODE)]
 
 
 def test_a_full_roster_fits_in_a_message() -> None:

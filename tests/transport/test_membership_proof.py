@@ -68,7 +68,7 @@ async def test_members_of_different_meshes_exchange_no_proof():
     results, dialling, accepting = await prove_both(OTHER_KEY, KEY)
     assert "another mesh" in results["dialler"]
     assert "another mesh" in results["acceptor"]
-    assert len(dialling.sent) == len(accepting.sent) == HELLO_BYTES
+    assert len(dialling.sent) == len(accepting.sent) == HELLO_BYTES + ONE_TAG_BYTES
 
 
 async def test_every_run_has_fresh_nonces():
@@ -137,7 +137,7 @@ async def test_other_protocols_and_versions_are_refused_with_a_reason(sent, says
             await stranger.write(sent)
             await stranger.hang_up()
     assert says in results["acceptor"]
-    assert len(accepting.sent) == HELLO_BYTES
+    assert len(accepting.sent) == HELLO_BYTES + ONE_TAG_BYTES * (reason == "another mesh")
 
 
 async def test_the_proof_can_arrive_one_byte_at_a_time():

@@ -275,7 +275,7 @@ class ControlApi(Endpoints):
         placements = list(self._shown.values())
         return await json_made_in_thread(lambda: {"placements": [placement_to_json(each) for each in placements]})
 
-    @route("GET", "/instance", answer=InstancesAnswer)
+    @route("GET", "/instance", answer=InstancesAnswer, for_clients=True)
     async def _instances(self, request: Request) -> Response:
         """All instances, with the state of each seat, and the nodes that models wait for."""
         del request

@@ -21,7 +21,6 @@ from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.wire.roster import Member
 
 _MAX_BODY_BYTES = 4096
-_LONGEST_PAUSE_SECONDS = 366 * 86400
 
 
 class MemberRow(TypedDict):
@@ -73,7 +72,7 @@ class _RemoveQuery(BaseModel):
 
 
 class _PauseBody(Strict):
-    seconds: Annotated[float, Field(gt=0, le=_LONGEST_PAUSE_SECONDS)] | None = None
+    seconds: Annotated[float, Field(gt=0)] | None = None
     """Without it, the pause lasts until it is ended."""
 
 
@@ -104,7 +103,7 @@ class MembersApi(Endpoints):
                 "node_id": member.node_id,
                 "name": member.called,
                 "is_present": member.node_id in self._backend.topology().by_id,
-                "needed_by": await self._backend.pausing.models_needing(member.node_id),
+                "needed_by": await self._backend.pausing.models_needing(member.node_id, takes_files=True),
                 "need_code": [each.called for each in others if not each.changes_key],
             }
         )

@@ -71,7 +71,8 @@ class EmbeddingsApi:
                 if ask.keep_alive_seconds == 0 and not ask.inputs:
                     raise needs_owner("unload a model")
                 ask = replace(ask, keep_alive_seconds=None)
-            progress = RequestProgress(request.state.request_id, await self._model_id(ask), trio.current_time())
+            model_id = await self._model_id(ask, may_store=not key_id)
+            progress = RequestProgress(request.state.request_id, model_id, trio.current_time())
             progress.client_key_id = key_id
             progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
             result = await self._run_listed(ask, progress, request)
@@ -91,10 +92,10 @@ class EmbeddingsApi:
 
         return respond
 
-    async def _model_id(self, ask: EmbeddingInput) -> ModelId:
+    async def _model_id(self, ask: EmbeddingInput, *, may_store: bool) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
         if ask.model:
-            return (await model_to_run(self._backend, ask.model)).model_id
+            return (await model_to_run(self._backend, ask.model, may_store=may_store)).model_id
         cards = await facts_in_time(self._backend.model_card, [entry.model_id for entry in self._backend.models()])
         found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == ask.task]
         if len(found) != 1:

@@ -25,6 +25,8 @@ def findings(
 
     With `has_checked_firewall`, the agent's warning about its own firewall is left out.
     """
+    if state.get("is_client"):
+        return [Finding("agent", "it answers, but a client's key cannot check the mesh", state="notice")]
     here, now, sections = state["node_id"], state["time"], state["changed"]
     nodes: dict[str, Any] = sections["nodes"]
     found = [_agent(here, nodes, installed), *_nodes(here, nodes, sections["links"], tuple(tunnels))]
@@ -87,6 +89,8 @@ def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:
     own = nodes.get(here)
     if own is None or own["leaving"]:
         return Finding("agent", "the agent is leaving the mesh", "start it again with `meshinfer up`", "notice")
+    if own.get("paused"):
+        return Finding("agent", f"{own['name']} is paused", "`meshinfer resume` lets it take layers again", "notice")
     text = f"{own['name']} runs, with {format_bytes(own['memory_bytes'])} for models on {own['accelerator']}"
     if own["version"] != installed:
         do = "start it again: `meshinfer restart`, or Ctrl-C in its terminal and `meshinfer up`"

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import resources
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.text import Text
@@ -22,8 +22,10 @@ from meshinfer.cli.invitations import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.programs import user_shell
-from meshinfer.transport.mesh_key import OwnMesh, load_or_make
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
+
+if TYPE_CHECKING:
+    from meshinfer.transport.mesh_key import OwnMesh
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -56,6 +58,7 @@ def share(
     from meshinfer.cli.share.server import ShareServer
     from meshinfer.system.local_network import firewall_hint
     from meshinfer.transport.addresses import dialable_hosts, format_address
+    from meshinfer.transport.mesh_key import load_or_make
 
     place = home_or_default(home)
     mesh = load_or_make(place)  # without a mesh, a new one for this run

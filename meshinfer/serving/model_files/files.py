@@ -26,6 +26,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.polling import wait_until
 from meshinfer.base.units import format_layers
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
@@ -425,6 +426,11 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
     """
     retry_at: dict[tuple[str, int, int], float] = {}
     """When to try layers `[start, end)` of a model again, by its digest."""
+
+    async def cancel_at_pause(scope: trio.CancelScope) -> None:
+        await wait_until(lambda: this_node.own_card().paused, LOOK_SECONDS)
+        scope.cancel()
+
     while True:
         await trio.sleep(LOOK_SECONDS)
         for instance in this_node.instances():
@@ -434,12 +440,15 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
             cards = this_node.mesh.topology().nodes
             for start, end in await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards)):
                 layers = placement.model_digest, start, end
-                if trio.current_time() < retry_at.get(layers, 0.0):
+                if trio.current_time() < retry_at.get(layers, 0.0) or this_node.own_card().paused:
                     continue
                 what = f"{format_layers([(start, end)])} of {placement.model_id}"
                 log.info("copying %s, to take them over if their node is lost", what)
-                try:
-                    await copy(placement, start, end)
-                except (MeshinferError, OSError) as error:
-                    log.warning("no second copy of %s: %s", what, error)
-                    retry_at[layers] = trio.current_time() + RETRY_SECONDS
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(cancel_at_pause, nursery.cancel_scope)
+                    try:
+                        await copy(placement, start, end)
+                    except (MeshinferError, OSError) as error:
+                        log.warning("no second copy of %s: %s", what, error)
+                        retry_at[layers] = trio.current_time() + RETRY_SECONDS
+                    nursery.cancel_scope.cancel()

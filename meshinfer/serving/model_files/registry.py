@@ -17,7 +17,7 @@ import trio
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId, digest_hex
 from meshinfer.base.units import format_bytes
-from meshinfer.models.record_files import DIRECTORY, read_records, stamped, write_records
+from meshinfer.models.record_files import DIRECTORY, read_records, records_in_mesh, stamped, write_records
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.model_records import (
@@ -95,7 +95,7 @@ class ReplicatedRegistry(ModelRegistry):
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node, self._home = this_node, this_node.settings.home
         self._read_at_ns = self._written_at_ns()
-        super().__init__(read_records(self._home))
+        super().__init__(records_in_mesh(self._home, (this_node.mesh_id, *this_node.earlier_mesh_ids)))
         self._changing = trio.Lock()
         self._by_digest: dict[str, ModelRecord] = {}
         self._digest = ""

@@ -52,7 +52,7 @@ from meshinfer.transport.addresses import with_scopes
 from meshinfer.transport.calls import read_exactly
 from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.identity import node_id_of
-from meshinfer.transport.membership_proof import NotProved, prove_membership
+from meshinfer.transport.membership_proof import NotProved, WasRemoved, prove_membership
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.transport.shared_port import SharedPort
 
@@ -172,17 +172,21 @@ class Admission(TransportUpgrader):
         if peer_id is not None and remote != peer_id:
             raise SecurityUpgradeFailure(f"it is node {remote}")
         role: Literal["dialler", "acceptor"] = "dialler" if is_initiator else "acceptor"
-        key, *earlier = self._keyring.keys_for(node_id_of(remote))
+        node, ids = node_id_of(remote), (self._own_id.to_bytes(), remote.to_bytes())
+        (key, *earlier), is_removed = self._keyring.keys_for(node), node in self._keyring.removed
         try:
-            proved = await prove_membership(secure, key, role, self._own_id.to_bytes(), remote.to_bytes(), earlier)
+            proved = await prove_membership(secure, key, role, *ids, earlier, is_removed=is_removed)
         except NotProved as refusal:
-            self._log_once(remote, raw_conn, refusal)
+            if isinstance(refusal, WasRemoved):
+                self._keyring.on_rejection(node)
+            elif not is_removed:
+                self._log_once(remote, raw_conn, refusal)
             raise SecurityUpgradeFailure(str(refusal)) from refusal
         except IOException as error:
             raise SecurityUpgradeFailure("it hung up before it had proved its membership") from error
-        if all(each.mesh_id != proved.mesh_id for each in self._keyring.keys_for(node_id_of(remote))):
+        if all(each.mesh_id != proved.mesh_id for each in self._keyring.keys_for(node)):
             raise SecurityUpgradeFailure("the mesh key has changed during the handshake")
-        self._keyring.on_proof(node_id_of(remote), proved)
+        self._keyring.on_proof(node, proved)
         return secure
 
     async def _identify_key_holder(self, secure: ISecureConn, raw_conn: IRawConnection) -> str:

@@ -394,7 +394,11 @@ class Libp2pTransport:
         )
 
     def serve(self, method: str, handler: Handler) -> None:
-        self._handlers[method] = handler
+        async def admitted(peer: NodeId, payload: bytes) -> bytes:
+            await self._keyring.admit_call(peer, method)
+            return await handler(peer, payload)
+
+        self._handlers[method] = admitted
 
     async def _line_to(self, peer: NodeId) -> CallLine:
         link = self._newest_link(peer)

@@ -38,14 +38,14 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
 
 
 def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
-    node, questions = start_node(), list[str]()
+    node = start_node()
     node.backend.pausing.needed_by = [MODEL_ID]
     with open_page(node, "#/mesh") as page:
-        page.once("dialog", lambda dialog: questions.append(dialog.message))
+        page.evaluate("() => { window.confirm = (text) => (window.question = text) }")
         page.get_by_label("Duration of the pause").select_option("for 2 hours")
         page.get_by_role("button", name="Pause", exact=True).click()
         expect(page.get_by_text("It is paused until")).to_be_visible()
-        assert questions == ["tiny cannot run without laptop-0. Pause anyway?"]
+        assert page.evaluate("window.question") == "tiny cannot run without laptop-0. Pause anyway?"
         page.get_by_role("button", name="Resume").click()
         expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
     assert not node.backend.pausing.is_paused
