@@ -510,9 +510,7 @@ class Mesh:
         elif own.routes:
             for node in sorted(members.keys() - peers - {self._own}):
                 self._unreached.runs(node, members[node].name, members[node].platform, now, HOUSEKEEPING_SECONDS)
-        self._unreached.forget(
-            peers.union(filter(self.is_removed, self._roster.roster.removed) if self._roster else ())
-        )
+        self._unreached.forget(peers | self._roster.removed if self._roster else peers)
         other, warning = self._unreached.oldest(now), ""
         is_outcast = self._roster is not None and self._roster.is_outcast
         if other and not is_outcast and not own.warning.startswith((REFUSED, BLOCKED)):  # those name the cause

@@ -25,7 +25,7 @@ from meshinfer.transport.base import Transport
 from meshinfer.transport.keyring import CATCH_UP_SECONDS, Keyring
 from meshinfer.transport.mesh_key import MeshKey, key_of, new_join_code, store_roster
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.roster import MAX_MEMBERS, MAX_REMOVED, REMOVED, ROSTER, Member, Roster
+from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Member, Roster
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,9 @@ class RosterKeeper:
         """The id of the key that each peer has proved or confirmed last."""
         self._unrelated: set[NodeId] = set()
         """Members whose roster does not merge with ours. Only the current key admits them."""
-        self._member_ids = self._gone = frozenset[NodeId]()
+        self._member_ids = frozenset[NodeId]()
+        self.removed = frozenset[NodeId]()
+        """Without those that have joined again."""
         self._use(roster.with_members([Member(transport.node_id, changes_key=True)]))
         keyring.on_proof, keyring.on_rejection = self._on_proof, self._on_rejection
         transport.serve(ROSTER, self._on_roster)
@@ -76,7 +78,7 @@ class RosterKeeper:
         return node in self._member_ids
 
     def is_removed(self, node: NodeId) -> bool:
-        return node in self._gone
+        return node in self.removed
 
     def describe(self, card: NodeCard) -> None:
         """Update a member's entry from its card. A card alone makes no member, because a stale peer may pass on any."""
@@ -198,7 +200,7 @@ class RosterKeeper:
         if gone := before.member_ids - self._member_ids:
             self.on_removal(gone)
         if roster.code != before.code:
-            names = [each.called for each in before.members if each.node_id in gone & self._gone]
+            names = [each.called for each in before.members if each.node_id in gone & self.removed]
             log.info("the mesh has a new join code%s", f", without {', '.join(names)}" if names else "")
         for peer in sorted(self._transport.peers() - self._member_ids - self._up_to_date()):
             await self._transport.disconnect(peer)
@@ -207,11 +209,11 @@ class RosterKeeper:
         """Make `roster` the current one. Whoever has proved its key is a member, also a node that was removed before."""
         self._keyring.change(map(key_of, roster.codes))
         if proved := sorted(self._up_to_date() - roster.member_ids):
-            roster = roster.with_members(map(Member, proved[:MAX_MEMBERS]))
+            roster = roster.with_members(map(Member, proved))
         before = self.roster.codes, self.roster.removed, self._member_ids
         self.roster, self._member_ids = roster, roster.member_ids
-        self._gone = frozenset(roster.removed) - self._member_ids
-        self._keyring.members, self._keyring.removed = self._member_ids - self._unrelated, self._gone
+        self.removed = frozenset(roster.removed) - self._member_ids
+        self._keyring.members, self._keyring.removed = self._member_ids - self._unrelated, self.removed
         self._version += before != (roster.codes, roster.removed, self._member_ids)
         self._changes.notify()
 

@@ -40,6 +40,7 @@ REMOVAL_SECONDS = 15.0
 """A node that is being removed takes no layers for this long after its hand-over. The key changes meanwhile."""
 LOOK_SECONDS = 1.0
 GOSSIP_SECONDS = 0.5
+"""Twice the time that a card takes to reach all nodes."""
 
 
 class Pausing:

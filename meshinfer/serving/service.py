@@ -95,7 +95,8 @@ class Serving(NamedTuple):
 
     async def _free_for_pause(self) -> None:
         await self._hand_over(RESPONSES_SECONDS)
-        await self.seats.release_all(f"node {self.this_node.own_card().name} is paused")
+        with trio.CancelScope(shield=True):  # a resume must not leave a runner half ended
+            await self.seats.release_all(f"node {self.this_node.own_card().name} is paused")
 
     async def _hand_over(self, drain_seconds: float, *beside: Callable[[], Awaitable[None]]) -> None:
         """Move seats and blocks to other nodes. Responses on the other seats get `drain_seconds`, while `beside` runs."""

@@ -11,7 +11,7 @@ from meshinfer.transport.mesh_key import MeshKey
 from tests.transport.real_transports import KEY, OTHER_KEY
 
 A, B, MALLORY = b"peer a", b"peer b", b"mallory"
-HELLO_BYTES, PROOF_BYTES = 45, 32
+HELLO_BYTES, ONE_TAG_BYTES, PROOF_BYTES = 45, 9, 32
 
 
 class Recorded:
@@ -137,7 +137,7 @@ async def test_other_protocols_and_versions_are_refused_with_a_reason(sent, says
             await stranger.write(sent)
             await stranger.hang_up()
     assert says in results["acceptor"]
-    assert len(accepting.sent) == HELLO_BYTES + ONE_TAG_BYTES * (reason == "another mesh")
+    assert len(accepting.sent) == HELLO_BYTES + ONE_TAG_BYTES * (says == "another mesh")
 
 
 async def test_the_proof_can_arrive_one_byte_at_a_time():
