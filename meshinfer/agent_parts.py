@@ -60,7 +60,7 @@ from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.router import Router
 from meshinfer.transport.shared_port import SharedPort
 from meshinfer.wire.messages import HubModel, ModelInfo
-from meshinfer.wire.roster import Member, Roster
+from meshinfer.wire.roster import Roster, RosterEntry
 
 DIAL_SECONDS = 4.5
 """Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
@@ -131,7 +131,7 @@ class AgentNetwork:
             roster = setup.membership.roster
             if roster is None:  # after an update from an earlier release
                 known = AddressBook(settings.home / ADDRESS_BOOK).entries()
-                roster = Roster(setup.join_code).with_members(map(Member, known))
+                roster = Roster(setup.join_code).with_members(map(RosterEntry, known))
             self.roster = RosterKeeper(self.transport, self.keyring, settings.home, roster)
         card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
         main_node_id = setup.further.main_node_id if setup.further else ""

@@ -47,7 +47,7 @@ from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
-from meshinfer.wire.roster import Member, Roster
+from meshinfer.wire.roster import Roster, RosterEntry
 from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 MODEL_ID = ModelId("fake/tiny")
@@ -154,7 +154,7 @@ class FakeBackend:
         self.cache = FakeCaches(self, directory)
         self.registry = ModelRegistry()
         self.pausing = FakePause()
-        members = (Member(card.node_id, card.name, changes_key=True) for card in self._topology.nodes)
+        members = (RosterEntry(card.node_id, card.name, changes_key=True) for card in self._topology.nodes)
         self.roster: FakeRoster | None = FakeRoster(Roster("first", tuple(members)))
 
     # --- state of the mesh ----------------------------------------------------------------------

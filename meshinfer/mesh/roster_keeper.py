@@ -25,7 +25,7 @@ from meshinfer.transport.base import Transport
 from meshinfer.transport.keyring import CATCH_UP_SECONDS, Keyring
 from meshinfer.transport.mesh_key import MeshKey, key_of, new_join_code, store_roster
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Member, Roster
+from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Roster, RosterEntry
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class RosterKeeper:
         self._member_ids = frozenset[NodeId]()
         self.removed = frozenset[NodeId]()
         """Without those that have joined again."""
-        self._use(roster.with_members([Member(transport.node_id, changes_key=True)]))
+        self._use(roster.with_members([RosterEntry(transport.node_id, changes_key=True)]))
         keyring.on_proof, keyring.on_rejection = self._on_proof, self._on_rejection
         transport.serve(ROSTER, self._on_roster)
 
@@ -82,7 +82,7 @@ class RosterKeeper:
 
     def describe(self, card: NodeCard) -> None:
         """Update a member's entry from its card. A card alone makes no member, because a stale peer may pass on any."""
-        new = Member(card.node_id, card.name, card.main_node_id, card.changes_key)
+        new = RosterEntry(card.node_id, card.name, card.main_node_id, card.changes_key)
         if self.is_member(card.node_id) and new not in self.roster.members:
             members = (new if each.node_id == new.node_id else each for each in self.roster.members)
             self._use(replace(self.roster, members=tuple(members)))
@@ -209,7 +209,7 @@ class RosterKeeper:
         """Make `roster` the current one. Whoever has proved its key is a member, also a node that was removed before."""
         self._keyring.change(map(key_of, roster.codes))
         if proved := sorted(self._up_to_date() - roster.member_ids):
-            roster = roster.with_members(map(Member, proved))
+            roster = roster.with_members(map(RosterEntry, proved))
         before = self.roster.codes, self.roster.removed, self._member_ids
         self.roster, self._member_ids = roster, roster.member_ids
         self.removed = frozenset(roster.removed) - self._member_ids
@@ -229,4 +229,4 @@ class RosterKeeper:
         self._stored = roster
 
     def _called(self, node: NodeId) -> str:
-        return next((each for each in self.roster.members if each.node_id == node), Member(node)).called
+        return next((each for each in self.roster.members if each.node_id == node), RosterEntry(node)).called

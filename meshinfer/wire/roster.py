@@ -41,7 +41,7 @@ Code = Annotated[str, sized(0, 128)]
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class RosterEntry:
     """A node that has proved the mesh key. The other fields are from its card, if that was seen."""
 
     node_id: WireNodeId
@@ -64,7 +64,7 @@ class Roster:
 
     code: Code = field(repr=False)
     """Empty: a new one has to be made and signed."""
-    members: Annotated[tuple[Member, ...], sized(0, MAX_MEMBERS)] = ()
+    members: Annotated[tuple[RosterEntry, ...], sized(0, MAX_MEMBERS)] = ()
     removed: Annotated[tuple[WireNodeId, ...], sized(0, MAX_REMOVED)] = ()
     """Sorted, with one entry for each removal. A node that has joined again is also among the members."""
     earlier_codes: Annotated[tuple[Code, ...], sized(0, MAX_EARLIER_CODES)] = field(default=(), repr=False)
@@ -86,7 +86,7 @@ class Roster:
     def statement(self) -> bytes:
         return encode((ROSTER, self.code, self.removed))
 
-    def with_members(self, members: Iterable[Member]) -> Roster:
+    def with_members(self, members: Iterable[RosterEntry]) -> Roster:
         """With these too, as far as there is room. A known member keeps its entry if that has a name."""
         by_id = {each.node_id: each for each in self.members}
         for each in members:

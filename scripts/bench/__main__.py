@@ -1,7 +1,7 @@
 """Measures the figures of docs/reference/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
-exit code is then 1. Without --only, the page's sections run, for about 30 minutes on two idle cores; `wifi-gap` needs root.
+exit code is then 1. Without --only, the page's sections run, for about an hour on two idle cores; `wifi-gap` and `second-laptop` need root.
 The first run also downloads SmolLM2 and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
 """
 
@@ -53,7 +53,9 @@ SECTIONS = {
     "failover-long": Section("failover long", "--rounds 1 --words 200"),
     "failover-busy": Section("failover busy", "--rounds 1 --words 200"),
     "wifi-gap": Section("wifi_gap", "--rounds 1 --gaps 3"),
-    "second-laptop": Section("second_laptop", "--rounds 1 --models small --tokens 1024"),
+    "second-laptop": Section(
+        "second_laptop --models dense hybrid --rounds 2", "--rounds 1 --models small --tokens 1024"
+    ),
     "added-nodes": Section("added_nodes", "--nodes 1 2 --long-prompt 0"),
     "routes": Section("routes"),
     "embeddings": Section("embeddings"),

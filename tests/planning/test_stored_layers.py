@@ -130,6 +130,7 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
         in_thread=at_once,
         instances=lambda: [SimpleNamespace(placement=each, state="ready") for each in (first, second)],
         mesh=SimpleNamespace(topology=lambda: topology),
+        own_card=lambda: topology.by_id[C],
     )
     tried: list[tuple[int, int]] = []
 
@@ -143,6 +144,31 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     with trio.move_on_after(RETRY_SECONDS + 2 * LOOK_SECONDS):
         await keep_spare_copies(this_node, copy)
     assert tried == [(0, 6), (0, 5)] * 3
+
+
+async def test_a_pause_ends_a_copy_and_starts_none(autojump_clock: MockClock) -> None:
+    topology, own = Topology.of([with_part("b", (0, 6)), with_part("c", (6, 8))], []), SimpleNamespace(paused=False)
+    placement = Placement(MODEL_ID, MODEL_DIGEST, 8, "pipeline", DIRECT, 512, 1, (Seat(B, 0, 6), Seat(C, 6, 8)))
+    this_node: Any = SimpleNamespace(
+        node_id=C,
+        in_thread=at_once,
+        instances=lambda: [SimpleNamespace(placement=placement, state="ready")],
+        mesh=SimpleNamespace(topology=lambda: topology),
+        own_card=lambda: own,
+    )
+    ended: list[float] = []
+
+    async def copy(*_: object) -> None:
+        own.paused = True
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended.append(trio.current_time())
+
+    with trio.move_on_after(10 * LOOK_SECONDS):
+        await keep_spare_copies(this_node, copy)
+    assert len(ended) == 1
+    assert ended[0] < 5 * LOOK_SECONDS
 
 
 def test_the_gpus_of_a_machine_count_as_one_copy() -> None:

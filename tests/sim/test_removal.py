@@ -17,7 +17,7 @@ from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.transport.mesh_key import MeshKey, key_of, store_roster
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import VIEW_DIGESTS
-from meshinfer.wire.roster import REMOVED, ROSTER, Member
+from meshinfer.wire.roster import REMOVED, ROSTER, RosterEntry
 from tests import slow_except
 from tests.sim.test_leaving import place_on
 
@@ -127,7 +127,7 @@ async def test_a_removed_node_gains_nothing_by_a_roster_on_a_stale_member(
         cluster.network.cut([first.node_id], ids(cluster.nodes[1:]))
         await first.roster.remove([removed.node_id])
         forged = removed.roster.roster.without([removed.node_id, *further_removals]).with_members(
-            [Member(removed.node_id)]
+            [RosterEntry(removed.node_id)]
         )
         forged = replace(forged, code=FIRST_CODE if keeps_code else "zzz", author=removed.node_id)
         forged = replace(forged, signature=removed.transport.sign(forged.statement))

@@ -15,7 +15,7 @@ from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, MeshKey, join, load_or_make, remembered_code, store_roster
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES, encode
-from meshinfer.wire.roster import MAX_EARLIER_CODES, MAX_MEMBERS, MAX_REMOVED, Member, Roster
+from meshinfer.wire.roster import MAX_EARLIER_CODES, MAX_MEMBERS, MAX_REMOVED, Roster, RosterEntry
 from tests.transport.real_transports import connect, next_event, until
 
 FIRST, LEFT, RIGHT = (MeshKey(name) for name in (b"first", b"left", b"right"))
@@ -91,7 +91,7 @@ def test_only_a_home_that_stays_in_its_mesh_takes_members_from_its_address_book(
 
 def test_a_full_roster_fits_in_a_message() -> None:
     node_ids = [NodeId(f"{index:052}") for index in range(MAX_REMOVED)]
-    roster = Roster(NEW_CODE).with_members(Member(each, "n" * 128, each) for each in node_ids)
+    roster = Roster(NEW_CODE).with_members(RosterEntry(each, "n" * 128, each) for each in node_ids)
     assert len(roster.members) == MAX_MEMBERS
     full = replace(roster, removed=tuple(node_ids), earlier_codes=(OLD_CODE,) * MAX_EARLIER_CODES)
     assert len(encode(full)) < MAX_MESSAGE_BYTES

@@ -18,7 +18,7 @@ from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId, nodes_named
-from meshinfer.wire.roster import Member
+from meshinfer.wire.roster import RosterEntry
 
 _MAX_BODY_BYTES = 4096
 
@@ -161,16 +161,16 @@ class MembersApi(Endpoints):
             )
         return self._backend.roster
 
-    def _laptops(self) -> dict[NodeId, Member]:
+    def _laptops(self) -> dict[NodeId, RosterEntry]:
         """The members without the nodes of further GPUs. Only the address book may know one, and it has no names."""
         names = {each.node_id: each.name for each in self._backend.members()}
         return {
-            each.node_id: each if each.name else Member(each.node_id, names.get(each.node_id, ""))
+            each.node_id: each if each.name else RosterEntry(each.node_id, names.get(each.node_id, ""))
             for each in self._roster().roster.members
             if not each.main_node_id
         }
 
-    def _to_remove(self, text: str) -> Member:
+    def _to_remove(self, text: str) -> RosterEntry:
         laptops = self._laptops()
         found = nodes_named(text.removeprefix("…"), {node: each.called for node, each in laptops.items()})
         known = ", ".join(

@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.wire.roster import Member
+from meshinfer.wire.roster import RosterEntry
 from meshinfer_testing.backend import NODE_IDS, FakeBackend
 from tests.api.api_server import MODEL, running
 
 OTHERS = (
-    Member(NodeId("12D3KooWOldRelease"), "old"),
-    Member(NodeId("12D3KooWAsleep"), "asleep", changes_key=True),
-    Member(NodeId("12D3KooWSecondGpu"), "laptop-1-gpu1", NODE_IDS[1], changes_key=True),
+    RosterEntry(NodeId("12D3KooWOldRelease"), "old"),
+    RosterEntry(NodeId("12D3KooWAsleep"), "asleep", changes_key=True),
+    RosterEntry(NodeId("12D3KooWSecondGpu"), "laptop-1-gpu1", NODE_IDS[1], changes_key=True),
 )
 
 
-def with_members(directory: Path, *members: Member) -> FakeBackend:
+def with_members(directory: Path, *members: RosterEntry) -> FakeBackend:
     backend = FakeBackend(directory)
     backend.roster.roster = backend.roster.roster.with_members(members)
     return backend
@@ -51,7 +51,9 @@ async def test_earlier_releases_are_named_beforehand_and_a_laptop_goes_with_its_
     [("nobody", 404, "laptop-2"), ("laptop-0", 409, "on another laptop"), ("laptop-1", 400, "KooWTwin")],
 )
 async def test_an_unclear_removal_changes_nothing(tmp_path: Path, name: str, status: int, text: str) -> None:
-    async with running(tmp_path, backend=with_members(tmp_path, Member(NodeId("12D3KooWTwin"), "laptop-1"))) as server:
+    async with running(
+        tmp_path, backend=with_members(tmp_path, RosterEntry(NodeId("12D3KooWTwin"), "laptop-1"))
+    ) as server:
         response = await server.http("DELETE", f"/members/{name}")
         assert (response.status_code, text in response.text) == (status, True)
         assert server.backend.roster.roster.removed == ()
