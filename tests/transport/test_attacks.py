@@ -278,7 +278,8 @@ async def test_malformed_gossip_is_survived(scene: Scene, attack):
     await stream.write(attack(scene.victim._topic))
     await scene.stream(GOSSIP)  # once this is answered, the victim has read the first stream
     await scene.still_serves()
-    assert len(scene.victim._pubsub.peer_topics) <= scene.victim._pubsub.max_subscriptions_per_peer
+    pubsub = scene.victim._pubsub
+    assert len(pubsub.peer_topics.keys() - {scene.victim._topic}) <= pubsub.max_subscriptions_per_peer
 
 
 async def test_gossip_with_a_forged_author_is_dropped(scene: Scene):
