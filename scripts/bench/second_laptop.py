@@ -12,6 +12,7 @@ import os
 import random
 import statistics
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -69,6 +70,13 @@ class Client:
             list(threads.map(partial(self._ask, tokens=output_tokens), texts))
         return time.monotonic() - began
 
+    def decode_seconds(self) -> float:
+        """Without speculative decoding: random weights repeat themselves by chance, which can halve the time of a chat."""
+        body = {"model": self._model, "prompt_tokens": 2, "output_tokens": OUTPUT_TOKENS, "mesh": True}
+        began = time.monotonic()
+        HTTP.post(f"{self._url}/bench/completions", json=body, timeout=None).raise_for_status()
+        return time.monotonic() - began
+
     def _ask(self, text: str, tokens: int) -> None:
         messages = [self._system, {"role": "user", "content": text}]
         body = {
@@ -89,10 +97,10 @@ def compare(name: str, tokens: int, rounds: int, radio: Radio) -> None:
     if name in SHAPES:
         model, store, title = ModelId(f"bench/{name}"), assets.STORE, SHAPES[name].title
         pull(str(shaped_gguf(name)), ModelStore(store), lambda _: None, model)
-    cases = {
-        f"first token at {tokens:,} tokens": (tokens, 1),
-        f"decode of {OUTPUT_TOKENS} tokens": (1, OUTPUT_TOKENS),
-        f"{AGENTS} sub-agents": (TASK_TOKENS, OUTPUT_TOKENS, AGENTS),
+    cases: dict[str, tuple[Callable[[Client], float], int]] = {
+        f"first token at {tokens:,} tokens": (lambda client: client.seconds(tokens, 1), rounds),
+        f"decode of {OUTPUT_TOKENS} tokens": (Client.decode_seconds, 3 * rounds),  # short, and so noisier
+        f"{AGENTS} sub-agents": (lambda client: client.seconds(TASK_TOKENS, OUTPUT_TOKENS, AGENTS), rounds),
     }
     measured: dict[str, list[list[float]]] = {case: [] for case in cases}
     with agent_group(partial(PinnedLaptops, radio=radio), store, 0, 6 * GIB) as group:
@@ -104,8 +112,8 @@ def compare(name: str, tokens: int, rounds: int, radio: Radio) -> None:
             group.wait_for_probes()
             time.sleep(SETTLE_SECONDS * is_joined)
             client.seconds(1, 2)
-            for case, sizes in cases.items():
-                measured[case].append([client.seconds(*sizes) for _ in range(rounds)])
+            for case, (run, count) in cases.items():
+                measured[case].append([run(client) for _ in range(count)])
         note("\n".join(line for _, line in group.story(0) if "shared prefill" in line))
     for case, (one, two) in measured.items():
         row(title, case, spread(one), spread(two), f"{statistics.median(one) / statistics.median(two):.2f}")
