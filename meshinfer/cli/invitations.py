@@ -5,31 +5,38 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import err, out
+from meshinfer.cli.terminal import err, out, warn, with_home
 from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
 from meshinfer.transport.home_lock import api_of, last_port
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 
-def own_addresses(home: Path) -> tuple[str, ...]:
-    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
+def _own_node(home: Path) -> Any:
+    """The running agent's entry in `/topology`; None if no agent answers."""
     from meshinfer.cli.background import api_key_of
-    from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
-    from meshinfer.transport.invitation import inviting_addresses
 
     if url := api_of(home):
         with suppress(MeshinferError):
             api_key = api_key_of(home)
-            return inviting_addresses(
-                get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["addresses"]
-            )
+            return get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]
+    return None
+
+
+def own_addresses(home: Path) -> tuple[str, ...]:
+    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
+    from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
+    from meshinfer.transport.invitation import inviting_addresses
+
+    if node := _own_node(home):
+        return inviting_addresses(node["addresses"])
     with suppress(BadInput, ValueError):  # invalid settings must not hide the code
         settings = settings_of(home)
         if port := settings.listen_port or last_port(home):
@@ -37,6 +44,14 @@ def own_addresses(home: Path) -> tuple[str, ...]:
             hosts = dialable_hosts((settings.listen_host, *ipv6), include_loopback=False)
             return inviting_addresses(format_address(host, port) for host in hosts)
     return ()
+
+
+def warn_of_removal(home: Path) -> None:
+    """Say that the stored code is outdated, if the running agent has heard of its removal."""
+    from meshinfer.wire.roster import REMOVED
+
+    if (node := _own_node(home)) and node.get("warning") == REMOVED:
+        warn(with_home(f"This code is outdated: {REMOVED}.", home))
 
 
 def warn_of_wsl_nat() -> None:

@@ -12,7 +12,7 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
-from meshinfer.cli.invitations import own_addresses, print_invitation, warn_of_wsl_nat
+from meshinfer.cli.invitations import own_addresses, print_invitation, warn_of_removal, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, print_json, with_home
@@ -144,6 +144,7 @@ def invite(
             err.print(
                 with_home(f"No agent runs here. After `meshinfer up`, {then}.", home), style="dim", soft_wrap=True
             )
+    warn_of_removal(place)
     warn_of_wsl_nat()
 
 
