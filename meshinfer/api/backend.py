@@ -89,7 +89,7 @@ class MemberEntry:
     name: str
     """Empty if its card is not known."""
     state: str
-    """`alive`, `suspect`, `distant`, `dead` or `left`, as in `mesh.membership`."""
+    """`alive`, `suspect`, `distant`, `dead` or `left`, as in `mesh.membership`. `paused` while a model waits for it."""
     cause: str
     since: float
     """On this node's monotonic clock."""

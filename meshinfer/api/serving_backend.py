@@ -142,9 +142,11 @@ class ServingBackend:
         absences = self._waits.absences()
         for node, away in absences.absent.items():
             if away.card.paused and node in self.topology().by_id:
-                continue
+                if node in awaited:
+                    cause, waiting = "`meshinfer resume` there ends that", tuple(awaited[node])
+                    members[node] = MemberEntry(node, away.card.name, "paused", cause, away.since, waiting)
             # Membership knows only neighbours, and forgets them after ten minutes.
-            if node in awaited or (node in members and members[node].state == "dead"):
+            elif node in awaited or (node in members and members[node].state == "dead"):
                 entry = members.get(node) or MemberEntry(node, "", "dead", "no node reaches it", away.since)
                 waiting, stored = tuple(awaited.get(node, ())), tuple(sorted(absences.models_of(away)))
                 members[node] = replace(entry, name=away.card.name, awaited_by=waiting, model_ids=stored)

@@ -98,7 +98,8 @@ def mesh(
         lines = [_EXTRA] if instance["instance_id"] in extra_ids else lines
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
     for each in awaited:
-        missing = f"{each['name']}, missing for {format_wait(each['missing_seconds'])}"
+        why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
+        missing = f"{each['name']}, {why} for {format_wait(each['missing_seconds'])}"
         lines = (f"{model_id} is waiting for {missing}." for model_id in each["model_ids"])
         parts += ["", *(Text(printable(line), style="yellow") for line in lines)]
     if not instances and not awaited:

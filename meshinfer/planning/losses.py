@@ -130,7 +130,7 @@ def _lost(
     if preview.plans:
         return None
     refusal = preview.refusals[0]
-    if refusal.constraint == "nodes" and not free:
+    if not left.nodes or (refusal.constraint == "nodes" and not free):
         return LostInstance(instance_id, card.model_id, 0, free, "no other node takes layers")
     if refusal.constraint == "engine":
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")

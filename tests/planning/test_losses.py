@@ -36,6 +36,13 @@ def test_an_instance_that_fits_nowhere_else_is_lost_with_its_node():
     assert lost.explanation == "it needs 8.00 GiB, and 7.00 GiB would be free"
 
 
+def test_a_paused_node_is_no_substitute():
+    paused = replace(node_card("bob", 10 * GIB), paused=True, draining=True)
+    topology = Topology.of([node_card("ada", 10 * GIB), paused], [])
+    (loss,) = losses(topology, (placed(topology),))
+    assert [lost.explanation for lost in loss.instances] == ["no other node takes layers"]
+
+
 def test_memory_of_the_instance_itself_counts_as_free():
     small = node_card("bob", 5 * GIB)
     topology = Topology.of([node_card("ada", 5 * GIB), small, node_card("carl", 5 * GIB)], [])

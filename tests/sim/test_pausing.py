@@ -7,6 +7,7 @@ import math
 import pytest
 import trio
 
+from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.errors import NodeLeaving, NoRoom
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
@@ -53,6 +54,8 @@ async def test_a_model_that_needs_the_node_finishes_its_response_and_returns_wit
         await trio.sleep(5)
         with pytest.raises(NoRoom, match=r"node0.* paused.*meshinfer resume"):
             await cluster.ask(asked, cluster.request((6,), 4))
+        (awaited,) = ServingBackend(asked.serving, trio.Path).members()
+        assert (awaited.name, awaited.state, awaited.awaited_by) == ("node0", "paused", (cluster.model.model_id,))
         await cluster.until(lambda: not asked.mesh.topology().by_id[paused.node_id].takes_nothing, 120)
         await trio.sleep(1)  # until the planner knows
         assert await cluster.ask(asked, cluster.request((6,), 4)) == exact_answer((6,), 7, 4)

@@ -75,7 +75,7 @@ class News:
 
     def _models(self, topology: Topology, names: Mapping[NodeId, str]) -> Iterable[str]:
         found = {each.instance_id: each for each in instances(topology)}
-        known = self._instances
+        known, working = self._instances, {card.node_id for card in topology.nodes if not card.paused}
         self._instances = {key: _seen(each, known.get(key)) for key, each in found.items()}
         for key, last in known.items():
             now = self._instances.get(key)
@@ -84,7 +84,7 @@ class News:
         for key, now in self._instances.items():
             last = known.get(key)
             is_new = last is None or (now.state, now.nodes) != (last.state, last.nodes)
-            away = [names[node] for node in now.nodes if node not in topology.by_id and node in names]
+            away = [names[node] for node in now.nodes if node not in working and node in names]
             if now.state == "broken" and not away and found[key].error.endswith(" is gone"):
                 continue  # that node is back, and the repair follows at once
             if is_new and now.state == "broken" and away:

@@ -19,7 +19,7 @@ const HUB_SEARCH = "https://huggingface.co/models?pipeline_tag=text-generation&s
 function estimateFit(fileBytes, { nodes, nodeId }) {
   let lacking = fileBytes * MEMORY_PER_FILE_BYTE + WORKING_BYTES;
   const room = (id) => nodes[id].model_room_bytes;
-  const usable = Object.keys(nodes).filter((id) => !nodes[id].leaving);
+  const usable = Object.keys(nodes).filter((id) => !nodes[id].leaving && !nodes[id].paused);
   if (usable.includes(nodeId) && room(nodeId) >= lacking) return { ids: [nodeId], lacking: 0 };
   const ids = [];
   for (const id of usable.sort((one, other) => room(other) - room(one))) {

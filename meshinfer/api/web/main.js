@@ -75,7 +75,7 @@ const DOTS = { open: "good", connecting: "" };
 function Status() {
   const { nodes, connection, isClient } = useLive();
   const cards = Object.values(nodes);
-  const free = cards.reduce((sum, node) => sum + node.memory_free_bytes, 0);
+  const free = cards.reduce((sum, node) => sum + (node.paused ? 0 : node.memory_free_bytes), 0);
   const isOpen = connection === "open";
   return html`<a class="status" href=${isClient ? null : "#/mesh"}>
     <i class=${`dot ${DOTS[connection] ?? "bad"}`} />${isOpen ? count(cards.length, "node") : connection === "connecting" ? "connecting …" : "not connected"}

@@ -16,6 +16,7 @@ const AWAY = {
   distant: ["busy", "only other nodes reach it"],
   dead: ["bad", "lost"],
   left: ["", "left"],
+  paused: ["busy", "is paused"],
 };
 
 export function Mesh() {

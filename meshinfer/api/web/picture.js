@@ -61,7 +61,8 @@ function Laptop({ id, live, held, style }) {
   const node = live.nodes[id];
   const used = node.memory_bytes ? 1 - node.memory_free_bytes / node.memory_bytes : 0;
   const [transfer] = node.transfers;
-  const trouble = node.leaving ? "leaving" : live.members[id] ? "silent" : node.warning ? "warning" : "";
+  const absence = node.leaving ? "leaving" : node.paused ? "paused" : "";
+  const trouble = absence || (live.members[id] ? "silent" : node.warning ? "warning" : "");
   const isBusy = held.some(([one]) => one.activity.answers > 0);
   const about = transfer
     ? `↓ ${bytes(transfer.bytes_per_second)}/s · ${shortModel(transfer.model_id)}`

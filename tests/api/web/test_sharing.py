@@ -48,4 +48,6 @@ def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open
         assert page.evaluate("window.question") == "tiny cannot run without laptop-0. Pause anyway?"
         page.get_by_role("button", name="Resume").click()
         expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
+        node.run(lambda: node.backend.set_card(NODE_IDS[1], paused=True, draining=True))
+        expect(page.locator(".laptop", has_text="laptop-1")).to_contain_text("paused")
     assert not node.backend.pausing.is_paused
