@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.text import Text
@@ -45,7 +45,7 @@ def join(
     joined = mesh_key.join(place, " ".join(code))
     assert joined.code is not None
     warn_of_wsl_nat()
-    if (url := api_of(place)) and _follows_invitations(url, place, joined.code.reveal()):
+    if (url := api_of(place)) and _follows_invitations(place, joined.code.reveal()):
         err.print("Stored. The running agent is already in this mesh.")
         _report_others(url, home, joined.addresses)
         return
@@ -66,16 +66,21 @@ def join(
     err.print(with_home(warning, home), style="yellow", soft_wrap=True)
 
 
-def _follows_invitations(url: str, home: Path, code: str) -> bool:
-    """Whether the agent is in the mesh of `code`, and of a release that dials stored addresses."""
+def _agents_invitation(home: Path) -> dict[str, Any]:
+    """The running agent's `/invitation`; empty if no agent gives one."""
     from meshinfer.cli.agent_client import post
     from meshinfer.cli.background import api_key_of
 
-    try:
-        own = post(url, api_key_of(home), "/invitation", {})
-    except MeshinferError:
-        return False
-    return own["join_code"] == code and "invitation" in own
+    if url := api_of(home):
+        with suppress(MeshinferError):
+            return post(url, api_key_of(home), "/invitation", {})
+    return {}
+
+
+def _follows_invitations(home: Path, code: str) -> bool:
+    """Whether the agent is in the mesh of `code`, and of a release that dials stored addresses."""
+    own = _agents_invitation(home)
+    return "invitation" in own and own["join_code"] == code
 
 
 def _report_others(url: str, home: Path | None, addresses: Sequence[str]) -> None:
@@ -124,21 +129,23 @@ def invite(
     from meshinfer.transport.invitation import format_invitation
 
     place = home_or_default(home)
-    code = mesh_key.remembered_code(place)
+    stored = mesh_key.remembered_code(place)
+    # A code from the environment or from a key file is not stored.
+    code = stored.reveal() if stored else _agents_invitation(place).get("join_code")
     if code is None:
         raise Refused(
             f"{place} belongs to no mesh yet", do="`meshinfer up` creates one, `meshinfer join CODE` joins one"
         )
-    if os.environ.get(mesh_key.JOIN_CODE_VARIABLE):
+    if stored and os.environ.get(mesh_key.JOIN_CODE_VARIABLE):
         warning = f"{mesh_key.JOIN_CODE_VARIABLE} is set, so `meshinfer up` uses that code instead of this one."
         err.print(with_home(warning, home), style="yellow", soft_wrap=True)
     own = own_addresses(place)
     addresses = [_with_port(each, port_of(own)) for each in address] if address else own
     if as_json:
-        more = {"invitation": format_invitation(code.reveal(), addresses), "addresses": addresses} if addresses else {}
-        print_json({"join_code": code.reveal(), **more})
+        more = {"invitation": format_invitation(code, addresses), "addresses": addresses} if addresses else {}
+        print_json({"join_code": code, **more})
     else:
-        print_invitation(code.reveal(), addresses)
+        print_invitation(code, addresses)
         if not agent_runs(place):
             then = "others can join" if addresses else "this line also has its addresses"
             err.print(

@@ -121,9 +121,11 @@ def test_a_laptop_is_removed_during_a_response_while_another_sleeps(mesh: LocalM
     mesh.wait_settled("ben")
     wait_until(lambda: "was removed" in run(mesh, "ben", "status"), SETTLE_SECONDS, "ben knows")
     assert "This code is outdated" in run(mesh, "ben", "invite")
-    assert "outdated" not in run(mesh, "ada", "invite")
     codes = {name: HTTP.post(f"{mesh.url(name)}/invitation").json()["join_code"] for name in mesh.agents}
     assert codes["ada"] == codes["cleo"] != codes["ben"] == old_code
+    invitation = run(mesh, "ada", "invite")
+    assert codes["ada"] in invitation
+    assert "outdated" not in invitation
     assert all(codes["ada"] not in each.log() for each in mesh.agents.values())
 
     (tmp_path / "same").mkdir()
