@@ -10,7 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MissingExtra
+from meshinfer.base.ids import digest_hex
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice, set_variables
+from meshinfer.system.cpu import cpu_flags
+from meshinfer.system.files import cache_directory
 from meshinfer.system.host import is_windows
 from meshinfer.system.nvidia import cuda_variables, packaged_cuda_libraries
 
@@ -20,14 +23,31 @@ _ENVIRONMENT = {
     "GOMP_SPINCOUNT": "20000",
     "KMP_BLOCKTIME": "1",
 }
+_VNNI_FLAGS = frozenset({"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "avx512_vnni"})
 
 
-def _prefer_own_symbols() -> None:
-    """MLX has another `gguf_get_key`. With its CPU kernels that symbol is global, and llama.cpp would crash in it."""
+def vnni_library(directory: Path) -> Path | None:
+    """The place of a CPU library with AVX-512 VNNI for the build in `directory`. None if this machine has no use for one."""
+    portable = directory / "libggml-cpu.so"
+    if not (cpu_flags() >= _VNNI_FLAGS and portable.is_file()):
+        return None
+    return cache_directory() / "llama-vnni" / f"libggml-cpu-{digest_hex(portable.read_bytes(), length_bytes=8)}.so"
+
+
+def _preload_libraries() -> None:
+    """Linux reuses a loaded library of the same name, so the one with VNNI replaces the build's own."""
     spec, deep = importlib.util.find_spec("llama_cpp"), getattr(os, "RTLD_DEEPBIND", 0)
-    if deep and spec and spec.origin and hasattr(ctypes.CDLL(None), "gguf_get_key"):
-        directory = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
-        ctypes.CDLL(str(directory / "libllama.so"), mode=deep)
+    if not (deep and spec and spec.origin):
+        return
+    directory = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
+    # MLX has another `gguf_get_key`. With its CPU kernels that symbol is global, and llama.cpp would crash in it.
+    mode = deep if hasattr(ctypes.CDLL(None), "gguf_get_key") else ctypes.RTLD_LOCAL
+    with suppress(OSError):  # the build's own still works
+        if (faster := vnni_library(directory)) and faster.is_file():
+            for library in (directory / "libggml-base.so", faster):
+                ctypes.CDLL(str(library), mode=mode)
+    if mode == deep:
+        ctypes.CDLL(str(directory / "libllama.so"), mode=mode)
 
 
 def preload_cuda() -> None:
@@ -55,7 +75,7 @@ def import_binding() -> Any:
     set_variables(binding_variables())
     try:
         preload_cuda()
-        _prefer_own_symbols()
+        _preload_libraries()
         return importlib.import_module("llama_cpp.llama_cpp")
     except ImportError:
         raise MissingExtra("llama.cpp is not installed on this node", do="run `meshinfer engine install`") from None

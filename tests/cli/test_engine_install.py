@@ -28,7 +28,8 @@ from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
-from meshinfer.system import llama_builds
+from meshinfer.system import llama_binding, llama_builds
+from meshinfer.system.cpu import cpu_flags
 from meshinfer.system.llama_builds import BuildHost, LlamaBackend, builds_for
 from meshinfer.system.nvidia import Gpu
 from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
@@ -246,7 +247,7 @@ def test_a_build_of_an_earlier_cuda_is_not_taken_from_the_cache(index: Index, tm
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("CXX", "g++")
     monkeypatch.setattr(
-        wheels, "_compile", lambda _, scratch, log, __: (shutil.copy(wheel, scratch), log.touch(), 0)[2]
+        wheels, "_compile", lambda _, scratch, log, __, **___: (shutil.copy(wheel, scratch), log.touch(), 0)[2]
     )
     assert wheels.build_wheel(LlamaBackend.CUDA) == wheels.compiled_wheel(LlamaBackend.CUDA)
     os.utime(nvcc, (1, 1))
@@ -297,6 +298,69 @@ shutil.copy({str(wheel)!r}, next(each for each in sys.argv if "--wheel-dir" in e
     assert installed == [LlamaBackend.CPU, LlamaBackend.CPU]
     (arguments,) = calls.read_text().splitlines()
     assert arguments.endswith(";-DGGML_BLAS=ON")
+
+
+@pytest.fixture
+def vnni_target(index: Index, installed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The place of the library with VNNI, on a processor that has it, whose compiler only packs a wheel."""
+
+    def compile_it(_backend, scratch: Path, log: Path, _report, *, is_vnni: bool) -> int:
+        assert is_vnni
+        with zipfile.ZipFile(scratch / WHEEL, "w") as archive:
+            archive.writestr("libggml-cpu.so", "with VNNI")
+        log.touch()
+        return 0
+
+    (portable := tmp_path / "libggml-cpu.so").write_text("portable")
+    flags = frozenset({"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "avx512_vnni"})
+    for module in (llama_binding, wheels):
+        monkeypatch.setattr(module, "cpu_flags", lambda: flags)
+    monkeypatch.setattr(install, "this_machine", lambda: BuildHost("linux"))
+    monkeypatch.setattr(install, "_libraries", lambda: [portable, tmp_path / "libmtmd.so"])
+    monkeypatch.setattr(install, "free_libraries", lambda _: None)
+    monkeypatch.setattr(wheels, "_compile", compile_it)
+    target = llama_binding.vnni_library(tmp_path)
+    assert target
+    return target
+
+
+def test_a_wheel_gets_a_library_with_vnni_once_there_is_a_compiler(index: Index, vnni_target: Path, monkeypatch):
+    index.add("cpu")
+    result = run()
+    assert (result.exit_code, vnni_target.exists()) == (0, False)
+    assert "again with a C++ compiler" in result.stderr
+    monkeypatch.setenv("CXX", "g++")
+    assert "compiling llama.cpp for AVX-512" in run().stderr
+    assert vnni_target.read_text() == "with VNNI"
+    assert "AVX-512" not in run().stderr
+
+
+def test_a_library_with_vnni_that_fails_its_trial_is_not_kept(index: Index, vnni_target: Path, monkeypatch):
+    monkeypatch.setenv("CXX", "g++")
+    index.add("cpu", first="at_first_kernel = 132")
+    result = run()
+    assert (result.exit_code, vnni_target.exists()) == (0, False)
+    assert "does not use this processor's AVX-512" in result.stderr
+
+
+def test_a_build_with_vnni_needs_no_second_library(index: Index, vnni_target: Path, monkeypatch):
+    monkeypatch.setenv("CXX", "g++")
+    index.add("cpu", features="AVX512_VNNI = 1")
+    assert (run().exit_code, vnni_target.exists()) == (0, False)
+
+
+def test_a_library_with_vnni_serves_only_its_build_and_processor(vnni_target: Path, tmp_path: Path, monkeypatch):
+    (tmp_path / "libggml-cpu.so").write_text("another build")
+    assert llama_binding.vnni_library(tmp_path) != vnni_target
+    monkeypatch.setattr(llama_binding, "cpu_flags", lambda: frozenset({"avx2", "avx512f"}))
+    assert llama_binding.vnni_library(tmp_path) is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it builds ELF libraries")
+def test_the_installed_engine_uses_vnni_where_the_processor_has_it():
+    program = "from meshinfer.engine.llama.library import lc; print(lc.llama_print_system_info())"
+    features = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert ("AVX512_VNNI = 1" in features) == ("avx512_vnni" in cpu_flags())
 
 
 @pytest.mark.parametrize(

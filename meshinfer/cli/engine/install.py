@@ -6,7 +6,8 @@ Vulkan's wheel without a GPU. What is installed stays until another build has pa
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +21,7 @@ from meshinfer.models.progress import Progress
 from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.system.c_runtime import runtime_advice
 from meshinfer.system.installer import free_libraries, install_packages
+from meshinfer.system.llama_binding import vnni_library
 from meshinfer.system.llama_builds import (
     BuildHost,
     LlamaBackend,
@@ -27,6 +29,7 @@ from meshinfer.system.llama_builds import (
     backend_of,
     build_of,
     builds_for,
+    cmake_options,
     driver_advice,
     missing_tool,
     this_machine,
@@ -68,15 +71,35 @@ def install_llama(
     found = _first_working(ways, "" if compiles else index or wheels.INDEX)
     if found is None:
         if present is not None and present in backends:
+            _add_vnni()
             return present
         raise MeshinferError("llama.cpp could not be installed, for the reasons above", do=_remedy(backends[-1]))
     installed = install_wheel(found)
+    _add_vnni()
     if installed is LlamaBackend.CPU and backend is None and machine.has_gpu:
         advice = driver_advice()
         err.print(
             f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
         )
     return installed
+
+
+def _add_vnni() -> None:
+    """Wheels use AVX2, so that other laptops can run them. AVX-512 VNNI doubles llama.cpp's prefill on the CPU."""
+    libraries = _libraries()
+    target = vnni_library(libraries[0].parent) if libraries else None
+    if target is None or target.exists() or cmake_options():
+        return
+    try:
+        if "AVX512_VNNI" not in wheels.build_features():
+            with _compiling(LlamaBackend.CPU, "AVX-512", "about a minute") as report:
+                wheels.add_vnni_library(target, report)
+    except (MeshinferError, OSError) as error:
+        why = error.what if isinstance(error, MeshinferError) else str(error)
+        tool = tool_advice(LlamaBackend.CPU)
+        remedy = f"Run `meshinfer engine install` again with {tool}" if tool else why[:1].upper() + why[1:]
+        text = f"llama.cpp does not use this processor's AVX-512, which would double its prefill. {remedy}."
+        err.print(printable(text), markup=False, soft_wrap=True)
 
 
 def _failed_backends(home: Path) -> set[LlamaBackend]:
@@ -189,16 +212,22 @@ def _fetched(index: str, folder: str) -> Path:
 def _compiled(backend: LlamaBackend) -> Path:
     if wheel := wheels.compiled_wheel(backend):
         return wheel
+    duration = "about five minutes" if backend is LlamaBackend.CPU else "ten minutes or more"
+    with _compiling(backend, backend, duration) as report:
+        return wheels.build_wheel(backend, report)
+
+
+@contextmanager
+def _compiling(backend: LlamaBackend, title: str, duration: str) -> Generator[wheels.OnProgress]:
     with Steps() as steps:
 
         def report(done: int, total: int) -> None:
             step = 1 if err.can_redraw else 10
-            steps.tell(f"compiling llama.cpp for {backend}: {100 * done // max(total, 1) // step * step} %")
+            steps.tell(f"compiling llama.cpp for {title}: {100 * done // max(total, 1) // step * step} %")
 
         if not missing_tool(backend):
-            duration = "about five minutes" if backend is LlamaBackend.CPU else "ten minutes or more"
-            steps.tell(f"compiling llama.cpp for {backend}, once; it takes {duration} …")
-        return wheels.build_wheel(backend, report)
+            steps.tell(f"compiling llama.cpp for {title}, once; it takes {duration} …")
+        yield report
 
 
 def _remedy(backend: LlamaBackend) -> str:

@@ -36,7 +36,7 @@ from meshinfer.serving.machine.device_choice import DeviceRules, choose_devices
 from meshinfer.serving.machine.device_trials import HANGS, TRIAL_SECONDS
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice
 from meshinfer.system.cpu import cpu_flags, usable_cores
-from meshinfer.system.files import cache_directory, move, temporary_directory
+from meshinfer.system.files import cache_directory, move, remove, temporary_directory, write_atomically
 from meshinfer.system.installer import installer_environment, pip_command
 from meshinfer.system.llama_binding import binding_variables
 from meshinfer.system.llama_builds import (
@@ -49,7 +49,7 @@ from meshinfer.system.llama_builds import (
     missing_tool,
 )
 from meshinfer.system.processes import last_line, run_tool, start_child, wait_watched, without_secrets
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import CPU_DEVICE, Device
 from meshinfer.wire.found_devices import FoundDevice
 
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
@@ -66,6 +66,15 @@ _COMPILER_BYTES = 2 * GIB
 _LOAD_SECONDS = 120.0
 _HOOK = "set(LLAMA_BUILD_COMMON OFF)\n"
 """The binding forces this library on, but does not install it."""
+_VNNI_LIBRARY = "libggml-cpu.so"
+_VNNI_HOOK = f"""
+set(GGML_NATIVE OFF CACHE BOOL "")
+set(GGML_AVX512 ON CACHE BOOL "")
+set(GGML_AVX512_VNNI ON CACHE BOOL "")
+install(FILES $<TARGET_FILE:ggml-cpu> DESTINATION . RENAME {_VNNI_LIBRARY} COMPONENT vnni)
+"""
+_VNNI_VARIABLES = {"SKBUILD_CMAKE_TARGETS": "ggml-cpu", "SKBUILD_INSTALL_COMPONENTS": "vnni"}
+"""With these, a build compiles only the CPU's library."""
 _STEP = re.compile(rb"^\s*\[(?:(\d+)/(\d+)|\s*(\d+)%)\]", re.MULTILINE)
 """Of Ninja or Make."""
 _TRIAL = """
@@ -189,14 +198,17 @@ def build_wheel(backend: LlamaBackend, report: OnProgress = lambda _done, _total
     Raises:
         MeshinferError: a tool is missing, or the build fails.
     """
-    directory = _build_directory(backend)
+    return _build(backend, _build_directory(backend), report)
+
+
+def _build(backend: LlamaBackend, directory: Path, report: OnProgress, *, is_vnni: bool = False) -> Path:
     log = directory / "build.log"
     with filelock.FileLock(directory / "lock"), temporary_directory(parent=directory) as scratch:
         if wheel := _cached(directory):
             return wheel
         if tool := missing_tool(backend):
             raise MeshinferError(f"compiling needs {tool}")
-        code = _compile(backend, scratch, log, report)
+        code = _compile(backend, scratch, log, report, is_vnni=is_vnni)
         if code != 0 or not (wheel := _cached(scratch)):
             raise MeshinferError(f"compiling failed: {_first_error(log)} (all output is in {log})")
         log.unlink()
@@ -204,15 +216,15 @@ def build_wheel(backend: LlamaBackend, report: OnProgress = lambda _done, _total
         return directory / wheel.name
 
 
-def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: OnProgress) -> int:
+def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: OnProgress, *, is_vnni: bool) -> int:
     hook, requirement = scratch / "hook.cmake", scratch / "requirement.txt"
-    hook.write_text(_HOOK, encoding="utf-8")
+    hook.write_text(_HOOK + _VNNI_HOOK * is_vnni, encoding="utf-8")
     requirement.write_text(f"{LLAMA_PACKAGE}=={LLAMA_VERSION} --hash=sha256:{SOURCE_SHA256}\n", encoding="utf-8")
     jobs = max(1, min(usable_cores(), psutil.virtual_memory().available // _COMPILER_BYTES))
     # A list with semicolons, because the path may contain spaces.
     arguments = ";".join([f"-DCMAKE_PROJECT_llama_cpp_INCLUDE={hook.as_posix()}", *cmake_arguments(backend)])
     environment = {"CMAKE_BUILD_PARALLEL_LEVEL": str(jobs)} | installer_environment()
-    environment |= {"CMAKE_ARGS": "", "SKBUILD_CMAKE_ARGS": arguments}
+    environment |= {"CMAKE_ARGS": "", "SKBUILD_CMAKE_ARGS": arguments} | (_VNNI_VARIABLES if is_vnni else {})
     # pip's own cache of wheels ignores the CMake options.
     options = ["--verbose", "--no-deps", "--no-cache-dir", f"--no-binary={LLAMA_PACKAGE}", f"--wheel-dir={scratch}"]
     command = [*pip_command(), "wheel", *options, "--requirement", str(requirement)]
@@ -226,6 +238,22 @@ def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: OnProgress
         # In the terminal's process group, so that Ctrl-C ends the compilers too.
         process, _ = start_child(command, stdout=output, stderr=output, env=environment, start_new_session=False)
         return wait_watched(process, _COMPILE_SECONDS, "compiling llama.cpp", look, do=f"look at {log}")
+
+
+def add_vnni_library(target: Path, report: OnProgress) -> None:
+    """Compile the CPU's library with AVX-512 VNNI. It stays at `target` if the installed build computes with it.
+
+    Raises:
+        MeshinferError: a tool is missing, the build fails, or the library fails its trial.
+    """
+    directory = _directory(f"vnni-compiled-{_short_digest(repr(platform.libc_ver()))}")
+    with zipfile.ZipFile(_build(LlamaBackend.CPU, directory, report, is_vnni=True)) as archive:
+        write_atomically(target, archive.read(_VNNI_LIBRARY))
+    try:
+        _job(_environment(), "trial", CPU_DEVICE)
+    except BaseException:  # also Ctrl-C
+        remove(target)
+        raise
 
 
 def _first_error(log: Path) -> str:
@@ -274,19 +302,7 @@ def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
 
 def try_library(directory: str = "", *, needs_gpu: bool) -> None:
     """As `try_wheel`, for the package in `directory`, or the installed one."""
-    changes = binding_variables() | ({"PYTHONPATH": directory} if directory else {})
-    environment = {name: value for name, value in (without_secrets() | changes).items() if value or name not in changes}
-    prepare_c_runtime()  # the trial inherits that a crash shows no dialog box
-    try:
-        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _LOAD_SECONDS, env=environment)
-    except TimeoutError as error:
-        raise MeshinferError("its library hangs when it is loaded") from error
-    if done.returncode != 0:
-        last = done.stderr.strip().rpartition("\n")[2] if done.returncode == 1 else ""
-        reason = last.rpartition("': ")[2]  # without the library's temporary path
-        raise MeshinferError(f"its library does not load: {reason[:300] or 'it crashes'}", do=runtime_advice())
-    features = set(re.findall(r"(\w+) = 1\b", done.stdout))
-    flags = cpu_flags()
+    environment, features, flags = _environment(directory), build_features(directory), cpu_flags()
     if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
         raise MeshinferError(f"it needs a processor with {', '.join(lacking)}")
     found = msgspec.json.decode(
@@ -294,6 +310,29 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
     )
     if needs_gpu:
         _try_gpus([each for each in choose_devices(found, DeviceRules()) if not each.is_cpu], environment)
+
+
+def _environment(directory: str = "") -> dict[str, str]:
+    changes = binding_variables() | ({"PYTHONPATH": directory} if directory else {})
+    return {name: value for name, value in (without_secrets() | changes).items() if value or name not in changes}
+
+
+def build_features(directory: str = "") -> set[str]:
+    """What the package in `directory`, or the installed one, was compiled with, by ggml's names.
+
+    Raises:
+        MeshinferError: it does not load.
+    """
+    prepare_c_runtime()  # the trial inherits that a crash shows no dialog box
+    try:
+        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _LOAD_SECONDS, env=_environment(directory))
+    except TimeoutError as error:
+        raise MeshinferError("its library hangs when it is loaded") from error
+    if done.returncode != 0:
+        last = done.stderr.strip().rpartition("\n")[2] if done.returncode == 1 else ""
+        reason = last.rpartition("': ")[2]  # without the library's temporary path
+        raise MeshinferError(f"its library does not load: {reason[:300] or 'it crashes'}", do=runtime_advice())
+    return set(re.findall(r"(\w+) = 1\b", done.stdout))
 
 
 def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
