@@ -84,6 +84,15 @@ def efficiency_classes() -> Sequence[int]:
     return [int(number not in slow and capacity >= least) for number, capacity in capacities.items()]
 
 
+def beyond_caches(least_bytes: int) -> int:
+    """The size of data that a probe must read from the RAM: twice the largest cache, within 1 to 4 times `least_bytes`."""
+    if sys.platform == "win32":
+        sizes = windows.cache_sizes()
+    else:
+        sizes = [kib * 1024 for path in _DEVICES.glob("system/cpu/cpu0/cache/index*/size") for kib in _numbers(path)]
+    return min(max(least_bytes, 2 * max(sizes, default=0)), 4 * least_bytes)
+
+
 def _numbers(path: Path) -> list[int]:
     """The numbers in a sysfs list such as `0-3,8`."""
     ranges = re.findall(r"(\d+)(?:-(\d+))?", _text(path))

@@ -69,13 +69,26 @@ def test_six_fast_cores_beside_eight_slow_ones_get_six_threads(
     assert thread_count() == 6
 
 
+@pytest.mark.posix("it reads sysfs")
+@pytest.mark.parametrize(("cache_mib", "read_mib"), [(0, 64), (16, 64), (96, 192), (260, 256)])
+def test_a_probe_reads_more_than_the_largest_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache_mib: int, read_mib: int
+) -> None:
+    for index, size in enumerate(("48K", f"{cache_mib * 1024}K") if cache_mib else ()):
+        (directory := tmp_path / f"system/cpu/cpu0/cache/index{index}").mkdir(parents=True)
+        (directory / "size").write_text(f"{size}\n")
+    monkeypatch.setattr(cpu, "_DEVICES", tmp_path)
+    assert cpu.beyond_caches(64 * 2**20) == read_mib * 2**20
+
+
 @pytest.mark.windows
 def test_windows_describes_its_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    from meshinfer.system.windows.cpu import efficiency_classes
+    from meshinfer.system.windows.cpu import cache_sizes, efficiency_classes
 
     for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
         monkeypatch.delenv(name, raising=False)
     assert len(efficiency_classes()) == psutil.cpu_count(logical=False)
+    assert 2**14 <= max(cache_sizes()) <= 2**31
     assert 1 <= thread_count() <= usable_cores()
     assert processor_name()
     assert platform_name() in {"Windows x86_64", "Windows arm64"}

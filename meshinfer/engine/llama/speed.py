@@ -31,14 +31,14 @@ from meshinfer.engine.llama.random_steps import BATCH_ROWS, CHUNK_TOKENS, CONTEX
 from meshinfer.engine.llama.tuning import repacks, thread_counts
 from meshinfer.engine.repeat import Times, repeat
 from meshinfer.planning.cost import many_rows_seconds
-from meshinfer.system.cpu import cpu_timer, waited_seconds
+from meshinfer.system.cpu import beyond_caches, cpu_timer, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
 
 WORKING_SET_BYTES, GPU_WORKING_SET_BYTES = 64 * MIB, 256 * MIB
-"""Weights that a decode step reads: more than the device's caches hold. Raising them makes each run and its temporary file larger."""
+"""The least weights that a decode step reads: more than the device's caches hold. Raising them makes each run and its temporary file larger."""
 MOST_LAYERS = 64
 SHORT_CHUNK_TOKENS = 32
 ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)
@@ -146,7 +146,8 @@ class _Probe:
         one = transformer(shape, 1, TYPES[kind])
         flops, unpacking = self._prefill(one, shape, common, 0.4 * seconds)
         sampling = self._sampling(shape.vocabulary, 0.03 * seconds)
-        layers = min(MOST_LAYERS, -(-(WORKING_SET_BYTES if self._is_cpu else GPU_WORKING_SET_BYTES) // one.layer_bytes))
+        working_set = beyond_caches(WORKING_SET_BYTES) if self._is_cpu else GPU_WORKING_SET_BYTES
+        layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
         with self._loaded(replace(one, layers=layers)) as steps:
             alone = self._repeat(steps.run, 0.6 * (end - time.monotonic()))
             more = self._repeat(partial(steps.run, rows=BATCH_ROWS), end - time.monotonic()).median - alone.median

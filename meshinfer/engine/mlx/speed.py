@@ -37,7 +37,7 @@ from meshinfer.engine.mlx.random_stage import CONTEXT_TOKENS, NARROW, RandomStag
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.engine.repeat import Clock, Times, repeat
 from meshinfer.planning.cost import many_rows_seconds
-from meshinfer.system.cpu import waited_seconds
+from meshinfer.system.cpu import beyond_caches, waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed, engine_kind
 from meshinfer.wire.records import Sampling
@@ -45,8 +45,8 @@ from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, packing_of
 
 WORKING_SET_BYTES = 64 * 2**20
 """Weights that the decode run reads, always in the same order, so that a smaller processor cache never holds them when
-they are needed again. Laptops have 8 to 48 MB. Raising this makes each run longer (now 0.1 s, with 4-bit weights on one
-CPU core)."""
+they are needed again. Laptops have 8 to 48 MB; with more, `beyond_caches` raises it. That makes each run longer (now
+0.1 s, with 4-bit weights on one CPU core)."""
 GPU_WORKING_SET_BYTES = 256 * 2**20
 """The same on a GPU, which has up to 96 MB of cache, and reads 64 MB in less than the fixed time of a step."""
 STREAM_SECONDS = 1.0
@@ -182,7 +182,8 @@ class _Probe:
         end = self._now() + allowed_seconds
         one = random_stage(self._packing, self._shape, 1, self._dtype, self._platform)
         working_set = WORKING_SET_BYTES if self._platform.is_cpu else GPU_WORKING_SET_BYTES
-        layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
+        weight_bytes = beyond_caches(working_set) if self._platform.is_cpu else working_set
+        layers = min(MOST_LAYERS, -(-weight_bytes // one.layer_bytes))
         stage = random_stage(self._packing, self._shape, layers, self._dtype, self._platform)
         empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
         step = empty.median

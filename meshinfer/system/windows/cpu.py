@@ -24,9 +24,11 @@ _LINUX_NAMES = {
     "AVX512VBMI2": "avx512_vbmi2",
 }
 """Where Linux's name is not numpy's in lower case."""
-_RELATION_PROCESSOR_CORE = 0
+_RELATION_PROCESSOR_CORE, _RELATION_CACHE = 0, 2
 _CORE = struct.Struct("<IIBB")
 """The beginning of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX for a core: relation, size, flags, efficiency class."""
+_CACHE = struct.Struct("<IIBBHI")
+"""The same for a cache: relation, size, level, associativity, line size, bytes."""
 
 
 def processor_name() -> str:
@@ -49,17 +51,26 @@ def cpu_flags() -> frozenset[str]:
 
 def efficiency_classes() -> list[int]:
     """The class of each physical core. Faster cores have a higher one. Empty if the call fails."""
+    return _last_fields(_RELATION_PROCESSOR_CORE, _CORE)
+
+
+def cache_sizes() -> list[int]:
+    """The bytes of each cache. Empty if the call fails."""
+    return _last_fields(_RELATION_CACHE, _CACHE)
+
+
+def _last_fields(relation: int, beginning: struct.Struct) -> list[int]:
     query = ctypes.WinDLL("kernel32", use_last_error=True).GetLogicalProcessorInformationEx
     query.argtypes = (ctypes.c_int, ctypes.c_void_p, wintypes.LPDWORD)
     size = wintypes.DWORD()
-    query(_RELATION_PROCESSOR_CORE, None, ctypes.byref(size))
+    query(relation, None, ctypes.byref(size))
     records = ctypes.create_string_buffer(size.value)
-    if not query(_RELATION_PROCESSOR_CORE, records, ctypes.byref(size)):
+    if not query(relation, records, ctypes.byref(size)):
         return []
-    classes: list[int] = []
+    fields: list[int] = []
     offset = 0
     while offset < size.value:
-        _, length, _, efficiency_class = _CORE.unpack_from(records, offset)
-        classes.append(efficiency_class)
+        _, length, *_, last = beginning.unpack_from(records, offset)
+        fields.append(last)
         offset += length
-    return classes
+    return fields
