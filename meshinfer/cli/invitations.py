@@ -31,7 +31,7 @@ def _own_node(home: Path) -> Any:
 
 
 def own_addresses(home: Path) -> tuple[str, ...]:
-    """The addresses for an invitation: those of the running agent, or of its next start. Empty if its port is unknown."""
+    """The addresses at which the agent listens, or will listen when it starts. Empty if its port is unknown."""
     from meshinfer.transport.addresses import WILDCARDS, dialable_hosts, format_address
     from meshinfer.transport.invitation import inviting_addresses
 

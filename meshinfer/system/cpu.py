@@ -85,7 +85,7 @@ def efficiency_classes() -> Sequence[int]:
 
 
 def beyond_caches(least_bytes: int) -> int:
-    """The size of data that a probe must read from the RAM: twice the largest cache, within 1 to 4 times `least_bytes`."""
+    """A working set that exceeds the CPU caches: twice the largest, clamped to 1 to 4 times `least_bytes`."""
     if sys.platform == "win32":
         sizes = windows.cache_sizes()
     else:

@@ -27,7 +27,7 @@ _VNNI_FLAGS = frozenset({"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512v
 
 
 def vnni_library(directory: Path) -> Path | None:
-    """The place of a CPU library with AVX-512 VNNI for the build in `directory`. None if this machine has no use for one."""
+    """The path of the AVX-512 VNNI library for the build in `directory`. None without VNNI or a Linux build."""
     portable = directory / "libggml-cpu.so"
     if not (cpu_flags() >= _VNNI_FLAGS and portable.is_file()):
         return None

@@ -302,7 +302,7 @@ shutil.copy({str(wheel)!r}, next(each for each in sys.argv if "--wheel-dir" in e
 
 @pytest.fixture
 def vnni_target(index: Index, installed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The place of the library with VNNI, on a processor that has it, whose compiler only packs a wheel."""
+    """The path of the VNNI library. The processor and the compiler are faked."""
 
     def compile_it(_backend, scratch: Path, log: Path, _report, *, is_vnni: bool) -> int:
         assert is_vnni
@@ -356,7 +356,7 @@ def test_a_library_with_vnni_serves_only_its_build_and_processor(vnni_target: Pa
     assert llama_binding.vnni_library(tmp_path) is None
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it builds ELF libraries")
+@pytest.mark.skipif(sys.platform != "linux", reason="the VNNI library is built only on Linux")
 def test_the_installed_engine_uses_vnni_where_the_processor_has_it():
     program = "from meshinfer.engine.llama.library import lc; print(lc.llama_print_system_info())"
     features = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -38,7 +38,7 @@ from meshinfer.wire.records import Sampling
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
 
 WORKING_SET_BYTES, GPU_WORKING_SET_BYTES = 64 * MIB, 256 * MIB
-"""The least weights that a decode step reads: more than the device's caches hold. Raising them makes each run and its temporary file larger."""
+"""A decode step reads at least this much, to exceed the device's caches. More makes each run and its temporary file larger."""
 MOST_LAYERS = 64
 SHORT_CHUNK_TOKENS = 32
 ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)

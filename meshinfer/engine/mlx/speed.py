@@ -45,8 +45,8 @@ from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, packing_of
 
 WORKING_SET_BYTES = 64 * 2**20
 """Weights that the decode run reads, always in the same order, so that a smaller processor cache never holds them when
-they are needed again. Laptops have 8 to 48 MB; with more, `beyond_caches` raises it. That makes each run longer (now
-0.1 s, with 4-bit weights on one CPU core)."""
+they are needed again. Laptops have 8 to 48 MB; `beyond_caches` enlarges the working set for larger caches. A run
+over 64 MiB takes 0.1 s, with 4-bit weights on one CPU core."""
 GPU_WORKING_SET_BYTES = 256 * 2**20
 """The same on a GPU, which has up to 96 MB of cache, and reads 64 MB in less than the fixed time of a step."""
 STREAM_SECONDS = 1.0

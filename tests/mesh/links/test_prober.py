@@ -70,9 +70,8 @@ async def growth_by_bursts() -> int:
 def test_bursts_leak_no_memory():
     # A fresh process: in this one, the threads and heaps of earlier tests add megabytes.
     program = f"import trio, {__name__} as probes; print(trio.run(probes.growth_by_bursts))"
-    assert (
-        int(subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[3])) < MAX_BURST_BYTES
-    )
+    growth = int(subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[3]))
+    assert growth < MAX_BURST_BYTES // 2
 
 
 async def test_bursts_stay_within_the_allowance():
