@@ -48,6 +48,9 @@ the next timer tick, up to 4 ms after a runner needs it."""
 QUEUED_BYTES = 128 * 1024
 """Bytes that may queue at the bottleneck, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
 makes transfers slower if this machine is busy."""
+_UNPACED_QUEUE_SECONDS = 0.05
+"""A transfer at full speed may queue for this long in addition. On Wi-Fi, jitter, retransmissions and a busy receiver make the usual
+round trip several times the shortest. A window for the shortest one lowers the rate, and so the next window."""
 _LONGEST_PAUSE_SECONDS = 1.0
 """Of a paced transfer. Without a limit, a gap in the network would be followed by a pause that is three times as long."""
 _COUNT = struct.Struct(">I")
@@ -169,16 +172,17 @@ class PieceChannel:
                 threads.pause(pacing_seconds(seconds, share))
         self._measured_bytes += total
         if self._measured_bytes >= _MEASURED_BYTES:
-            self._keep_queues_short(self._measured_bytes / self._measured_seconds)
+            self._keep_queues_short(self._measured_bytes / self._measured_seconds, is_paced=network_share() < 1)
             self._measured_bytes, self._measured_seconds = 0, 0.0
 
-    def _keep_queues_short(self, bytes_per_second: float) -> None:
+    def _keep_queues_short(self, bytes_per_second: float, *, is_paced: bool) -> None:
         """Limit the receive window to what 1.25 times this rate needs, to avoid bufferbloat.
 
         By itself, TCP grows its window until a queue on the path is full, and other traffic then waits there. Only Linux
         can do this.
         """
-        limit_receive_window(self._tls, 1.25 * bytes_per_second, QUEUED_BYTES)
+        slack_bytes = 0 if is_paced else int(_UNPACED_QUEUE_SECONDS * bytes_per_second)
+        limit_receive_window(self._tls, 1.25 * bytes_per_second, QUEUED_BYTES + slack_bytes)
 
     def shut_down(self) -> None:
         self._secure.shut_down()
