@@ -14,6 +14,7 @@ from meshinfer.api.errors import openai_body
 from meshinfer.api.sse import CONTENT_TYPE, comment, data_event, to_json
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.units import format_wait
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts
@@ -227,6 +228,8 @@ class Dialect(Protocol):
         if waiting is None:
             return comment("alive")
         phase = comment(f"{waiting.phase} {waiting.done:.0%}")
+        if waiting.seconds_left:  # on its own line, because clients parse the first
+            phase += comment(f"{format_wait(waiting.seconds_left)} left")
         return phase + comment(f"waiting for {waiting.waits_for}") if waiting.waits_for else phase
 
     def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:

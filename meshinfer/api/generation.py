@@ -193,15 +193,30 @@ class Generation:
     async def _lay_out(
         self, images: Sequence[Image], card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]
     ) -> LaidOutImages:
-        if not any(
-            one.placement.model_id == card.model_id and one.state == "ready" for one in self._backend.instances()
-        ):
-            self.progress.note(loading := Waiting("loading", 0.0))
-            await report.send(loading)
         sizes = [(image.width, image.height) for image in images]
-        return list(
-            zip(images, await self._backend.image_layouts(card.model_id, self._workload(card), sizes), strict=True)
-        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._report_loading, card, report)
+            try:
+                layouts = await self._backend.image_layouts(card.model_id, self._workload(card), sizes)
+            except MeshinferError as error:  # raised below, without an exception group
+                layouts = error
+            nursery.cancel_scope.cancel()
+        if isinstance(layouts, MeshinferError):
+            raise layouts
+        return list(zip(images, layouts, strict=True))
+
+    async def _report_loading(self, card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]) -> None:
+        """Report the progress once a second, until the model is ready."""
+        while True:
+            own = [one for one in self._backend.instances() if one.placement.model_id == card.model_id]
+            if any(one.state == "ready" for one in own):
+                return
+            done, left = max(
+                ((one.progress, one.seconds_left) for one in own if one.state == "loading"), default=(0.0, 0)
+            )
+            self.progress.note(loading := Waiting("loading", done, seconds_left=left))
+            await report.send(loading)
+            await trio.sleep(1)
 
     @property
     def _reserved_tokens(self) -> int:

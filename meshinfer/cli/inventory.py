@@ -23,7 +23,7 @@ from meshinfer.cli.options import (
     VerboseOption,
     home_or_default,
 )
-from meshinfer.cli.progress import waiting_text
+from meshinfer.cli.progress import load_text, waiting_text
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -136,7 +136,7 @@ def ps(
 def _state(instance: Any) -> str:
     if instance["state"] == "ready":
         return "ready" if not is_answering(instance) else "embedding" if is_embedder(instance) else "answering"
-    return "broken" if instance["state"] == "broken" else f"{instance['state']} {instance['progress']:.0%}"
+    return "broken" if instance["state"] == "broken" else f"{instance['state']} {load_text(instance)}"
 
 
 def _loaded(api: str | None, home: Path | None, api_key: str) -> tuple[str, dict[str, Any]] | None:

@@ -81,17 +81,23 @@ def waiting_text(model_id: str, awaited: Iterable[Any]) -> str:
     return f"waiting for {' and '.join(names)}" if names else ""
 
 
+def load_text(instance: dict[str, Any]) -> str:
+    """`31%, 4 min left`."""
+    seconds = instance.get("seconds_left")
+    return f"{instance['progress']:.0%}{f', {format_wait(seconds)} left' if seconds else ''}"
+
+
 def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
-    """`loading MODEL · 31% · ben gets 9.42 GiB, 4 min left`. Without a terminal, the line stays the same."""
+    """`loading MODEL · 31%, 4 min left · ben gets 9.42 GiB`. Without a terminal, the line stays the same."""
     if instance["state"] == "broken":  # the waiting request triggers the repair
         return f"repairing {instance['model_id']} …"
     text = f"{instance['state']} {instance['model_id']}"
     if not err.can_redraw:
         return f"{text} …"
-    return " · ".join((text, f"{instance['progress']:.0%}", *_last_to_arrive(instance["model_id"], url, api_key)))
+    return " · ".join((text, load_text(instance), *_last_to_arrive(instance, url, api_key)))
 
 
-def _last_to_arrive(model_id: str, url: str, api_key: str) -> list[str]:
+def _last_to_arrive(instance: dict[str, Any], url: str, api_key: str) -> list[str]:
     """The node that will have to wait longest for its files of this model; empty if none is known."""
     try:
         transfers = get(url, api_key, "/models").get("transfers", [])
@@ -100,9 +106,10 @@ def _last_to_arrive(model_id: str, url: str, api_key: str) -> list[str]:
     waits = [
         ((each["total_bytes"] - each["done_bytes"]) / each["bytes_per_second"], each)
         for each in transfers
-        if each["model_id"] == model_id and each["bytes_per_second"]
+        if each["model_id"] == instance["model_id"] and each["bytes_per_second"]
     ]
     if not waits:
         return []
     seconds, last = max(waits, key=lambda wait: wait[0])
-    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}, {format_wait(seconds)} left"]
+    left = "" if "seconds_left" in instance else f", {format_wait(seconds)} left"  # earlier releases have no estimate
+    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}{left}"]

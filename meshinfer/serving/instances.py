@@ -41,7 +41,7 @@ class Instance:
     placement: Placement
     state: InstanceState
     progress: float
-    """How much of it is loaded, 0 to 1: the mean over its seats."""
+    """How much of it is loaded, 0 to 1: that of its slowest seat, since all load at once."""
     reports: tuple[SeatReport | None, ...]
     """One per seat of the placement; None if no live node announces it."""
     error: str = ""
@@ -62,6 +62,13 @@ class Instance:
     def sessions(self) -> int:
         """Sessions that run or wait, as its nodes have announced it; up to some seconds old."""
         return max((report.sessions for report in self.reports if report is not None), default=0)
+
+    @property
+    def seconds_left(self) -> int:
+        """Estimated time until it is loaded. 0 if it does not load, or if its slowest seat has no estimate."""
+        reports = [report for report in self.reports if report is not None]
+        is_known = any(report.seconds_left for report in reports if report.progress == self.progress)
+        return max(report.seconds_left for report in reports) if is_known and self.state == "loading" else 0
 
     @property
     def has_uncommitted_seats(self) -> bool:
@@ -149,7 +156,7 @@ def _derive(
     reports = tuple(report_of(topology, instance_id, epoch, placement, index) for index in range(len(placement.seats)))
     present = [report for report in reports if report is not None]
     failed = [report for report in present if report.state in {"failed", "cut"}]
-    progress = sum(report.progress for report in present) / len(reports)
+    progress = min(report.progress if report else 0.0 for report in reports)
     state: InstanceState
     if failed or any(node not in topology.by_id and node not in strangers for node in placement.node_ids):
         state = "broken"

@@ -57,7 +57,7 @@ class SeatReport:
     seat_index: Count
     state: SeatState
     progress: Annotated[float, between(0, 1)] = 0.0
-    """Fraction of the seat's weights that are loaded."""
+    """Completed fraction of its load, which includes verifying and fetching files."""
     promised_bytes: Count = 0
     resident_bytes: Count = 0
     """Memory that the runner's weights and KV caches use now, as counted by its engine."""
@@ -77,6 +77,8 @@ class SeatReport:
     """Promised in the node's further pools. `promised_bytes` is that in its main pool."""
     cached_tokens: Count = 0
     """Tokens in the KV caches of its running sessions together."""
+    seconds_left: Count = 0
+    """Estimated time until its layers are loaded. 0: they are, or it is unknown."""
 
     @property
     def loads(self) -> bool:
@@ -98,6 +100,7 @@ class SeatReport:
             sessions=0,
             micro_batches=0,
             cached_tokens=0,
+            seconds_left=0,
             step_seconds=0.0,
             progress=round(self.progress, 1),
         )

@@ -62,6 +62,8 @@ class Waiting:
     """Share of the phase, 0 to 1."""
     waits_for: str = ""
     """While repairing: the names of the nodes that are away, and without which the response cannot continue now."""
+    seconds_left: int = 0
+    """While loading: an estimate. 0: unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -201,3 +201,13 @@ def test_node_that_never_appears_is_lost_after_the_grace_period():
         "no card names another node"
     )
     assert set(acquaintance.strangers(alone, 502.0)) == {"bea", "cam"}
+
+
+@pytest.mark.parametrize(("estimate", "seconds_left"), [(200, 200), (0, 0)])
+def test_a_load_is_as_far_as_its_slowest_seat(estimate, seconds_left):
+    (instance,) = seen(
+        holding("ada", report(0, "linking", progress=1.0)),
+        holding("bea", report(1, "loading", progress=0.8, seconds_left=3)),
+        holding("cam", report(2, "loading", progress=0.1, seconds_left=estimate)),
+    )
+    assert (instance.progress, instance.seconds_left) == (0.1, seconds_left)

@@ -29,6 +29,12 @@ export function percent(share) {
   return `${Math.round(share * 100)} %`;
 }
 
+/** ", 4 min left" for an instance that loads; empty without an estimate. */
+export function timeLeft(instance) {
+  const left = instance?.seconds_left;
+  return left ? `, ${left < 100 ? `${left} s` : seconds(left)} left` : "";
+}
+
 export function speed(tokensPerSecond) {
   return `${tokensPerSecond.toFixed(tokensPerSecond < 9.95 ? 1 : 0)} tokens/s`;
 }

@@ -1,7 +1,7 @@
 // The loaded models: their memory, sessions and layers, and the button that unloads them.
 
 import { call } from "./api.js";
-import { bytes, count, listed, percent, shortModel } from "./format.js";
+import { bytes, count, listed, percent, shortModel, timeLeft } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { Engines, Layers, Pool, useInstanceState } from "./layers.js";
 import { nodeName, useLive } from "./live.js";
@@ -61,7 +61,7 @@ function Instance({ instance }) {
   return html`<li class="card instance">
     <div class="row">
       <h3 class="grow">${shortModel(instance.model_id)}</h3>
-      <span class=${`tag ${tone}`}>${words}${instance.state === "loading" && ` ${percent(instance.progress)}`}</span>
+      <span class=${`tag ${tone}`}>${words}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
     </div>
     ${instance.state === "loading" && html`<progress value=${instance.progress} aria-label="Loaded" />`}
     <${Layers} seats=${instance.seats} />

@@ -3,7 +3,7 @@
 import { PHASES } from "./answer.js";
 import { Copy } from "./copy.js";
 import { sizeOf } from "./files.js";
-import { bytes, count, listed, percent, seconds, shortModel, speed } from "./format.js";
+import { bytes, count, listed, percent, seconds, shortModel, speed, timeLeft } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive, weightsOf } from "./live.js";
@@ -105,7 +105,7 @@ function Waiting({ message }) {
     <span class="dots" aria-hidden="true"><i /><i /><i /></span>
     <span>
       ${message.content && html`<strong>${outlook}</strong> `}
-      ${phase}${where}${done > 0 ? `: ${percent(done)}` : " …"}
+      ${phase}${where}${done > 0 ? `: ${percent(done)}${where && timeLeft(instance)}` : " …"}
     </span>
     ${done > 0 && html`<progress value=${done} aria-label=${phase} />`}
   </div>`;

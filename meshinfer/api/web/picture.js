@@ -1,6 +1,6 @@
 // The mesh as a picture: laptops with their layers of each model, the links between them, and what travels on those now.
 
-import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed } from "./format.js";
+import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed, timeLeft } from "./format.js";
 import { html, useMemo, useSize, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { joinedSeats, Layers, useInstanceState } from "./layers.js";
@@ -160,7 +160,7 @@ function Pipeline({ instance, onChoose }) {
   return html`<li class="card" tabindex="0" onPointerEnter=${choose} onFocus=${choose} onPointerLeave=${leave} onBlur=${leave}>
     <div class="title">
       <b>${shortModel(instance.model_id)}</b>
-      <span class=${`tag ${answers ? "live" : tone}`}>${answers ? working : state}${instance.state === "loading" && ` ${percent(instance.progress)}`}</span>
+      <span class=${`tag ${answers ? "live" : tone}`}>${answers ? working : state}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
     </div>
     <${Layers} seats=${instance.seats} />
   </li>`;

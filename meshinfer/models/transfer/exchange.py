@@ -245,6 +245,8 @@ class PieceExchange:
             if missing:
                 await trio.sleep(0.5 * 2**tries if tries else 0)
                 offers = await self._offers(info, holders, is_spare)
+            else:  # another fetch may have brought some of them
+                progress(total, total)
         await _finish(part)
         return part
 

@@ -33,7 +33,7 @@ from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.found_descriptions import FoundDescription, FoundDescriptions
 from meshinfer.models.manifest import FOR_SEAT, files_digest, has_code, has_gguf
 from meshinfer.models.parts import ModelPart
-from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head, pieces_in
+from meshinfer.models.pieces import Piece, PieceIndex, bytes_in, needed_by_head, pieces_in
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.other_stores import find_model
@@ -218,7 +218,9 @@ class ModelFiles:
 
         needed = _with_encoder(choose, info.card, placement, start, rank)
         if stored := await trio.to_thread.run_sync(self._exchange.parts.find, model_id, digest):
-            await _with_progress(lambda watch: stored.drop_damaged(needed(stored.index), watch), progress)
+            pieces = await trio.to_thread.run_sync(needed, stored.index)
+            total_bytes = bytes_in(pieces)  # only a few of them may be here
+            await _with_progress(partial(stored.drop_damaged, pieces), lambda done, _: progress(done, total_bytes))
         try:  # without the lock: a seat must not wait for a pull of the whole model
             part = await self._fetch_pieces(info, lambda index: index.common, for_rank=ranks > 1)
         except NotShared as error:

@@ -152,7 +152,8 @@ class PlannerClient:
                         raise NotReady(error) from error
                     instance = await self.see(placed)
         while instance.state in {"placing", "loading"}:
-            waiting(Waiting("placing" if instance.state == "placing" else "loading", instance.progress))
+            phase = "placing" if instance.state == "placing" else "loading"
+            waiting(Waiting(phase, instance.progress, seconds_left=instance.seconds_left))
             with trio.move_on_after(STRANGER_SECONDS):  # then unseen nodes count as lost, and no change reports that
                 await watch.changed()
             self._check_not_deleted(instance)

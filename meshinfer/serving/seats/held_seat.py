@@ -379,6 +379,7 @@ class HeldSeat:
             error_code=self.error_code,
             pool_bytes=tuple(sorted(self.pool_bytes.items())) if self.promised_bytes else (),
             cached_tokens=self.usage.cached_tokens,
+            seconds_left=self.runner.seconds_left,
         )
 
 

@@ -26,6 +26,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, EpochBook, StaleEpoch
 from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey, SeatVerdict
 from meshinfer.serving.seats.instance_changes import SeatInView, decide
+from meshinfer.serving.seats.load_progress import LoadStep
 from meshinfer.serving.seats.memory_budget import MemoryBudget
 from meshinfer.serving.seats.runner_facts import RunnerFacts
 from meshinfer.serving.seats.runner_progress import RunnerProgress, is_late
@@ -266,6 +267,11 @@ class SeatLedger:
         """Update a seat by a message of its runner."""
         seat = self._seats.get(key)
         return self._enforce(seat, seat.hear(message, now), now) if seat and seat.runs else []
+
+    def files_progressed(self, key: SeatKey, step: LoadStep, done_bytes: int, total_bytes: int, now: float) -> None:
+        """The agent has verified or fetched this much of a seat's files."""
+        if (seat := self._seats.get(key)) and seat.runs:
+            seat.runner = seat.runner.counted(step, done_bytes, total_bytes, now)
 
     def runner_starts(self, key: SeatKey, now: float) -> None:
         """The seat's runner has computed, but cannot send messages yet. That counts as progress."""

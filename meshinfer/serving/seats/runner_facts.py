@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from meshinfer.serving.seats.load_progress import LoadMeter, LoadStep
 from meshinfer.serving.seats.runner_progress import RunnerProgress
 from meshinfer.wire.runner_control import Heartbeat, Linked, Listening, Loaded, Loading, RunnerMessage
 
@@ -18,21 +20,33 @@ class RunnerFacts:
     """It is `starting` until the process listens. Its files may be fetched meanwhile."""
     progress: float = 0.0
     done_bytes: int = 0
-    """Bytes fetched from a peer, then bytes loaded. A load whose count does not grow has stalled."""
+    """Bytes verified or fetched, then bytes loaded. A load whose count stands still has stalled."""
     resident_bytes: int = 0
     is_connected: bool = False
     """All its channels to other seats are open. They can open before the layers are loaded."""
     watch: RunnerProgress = field(default_factory=RunnerProgress)
+    meter: LoadMeter = field(default_factory=LoadMeter)
+
+    @property
+    def seconds_left(self) -> int:
+        """As in `SeatReport`."""
+        return 0 if self.phase == "loaded" else math.ceil(self.meter.seconds_left)
+
+    def counted(self, step: LoadStep, done_bytes: int, total_bytes: int, now: float) -> RunnerFacts:
+        """Record the progress of a step. Once the runner listens, only its own count defers the deadline."""
+        meter = self.meter.counted(step, done_bytes, total_bytes, now)
+        facts = replace(self, meter=meter, progress=max(self.progress, meter.done))
+        if done_bytes != self.done_bytes and (step == "read" or self.phase == "starting"):
+            return replace(facts, done_bytes=done_bytes, last_progress_at=now)
+        return facts
 
     def heard(self, message: RunnerMessage, now: float) -> RunnerFacts:
         match message:
             case Listening():
-                # Progress so far was that of fetching the files from a peer. Loading starts at zero.
                 phase = "loading" if self.phase == "starting" else self.phase
-                return replace(self, phase=phase, progress=0.0, done_bytes=0, last_progress_at=now)
+                return replace(self, phase=phase, done_bytes=0, last_progress_at=now)
             case Loading(done_bytes, total_bytes) if done_bytes > self.done_bytes:
-                progress = min(1.0, done_bytes / total_bytes) if total_bytes else 0.0
-                return replace(self, progress=progress, done_bytes=done_bytes, last_progress_at=now)
+                return self.counted("read", done_bytes, total_bytes, now)
             case Loaded(active_bytes):
                 return replace(self, phase="loaded", progress=1.0, resident_bytes=active_bytes, last_progress_at=now)
             case Linked():

@@ -31,6 +31,7 @@ from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.held_seat import SeatKey, is_of_another_epoch
 from meshinfer.serving.seats.ledger import SeatLedger
+from meshinfer.serving.seats.load_progress import LoadStep
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.runner_faults import DeviceHistory, memory_to_expect
 from meshinfer.serving.seats.runner_orders import load_order, rebind_order
@@ -40,7 +41,6 @@ from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEf
 from meshinfer.serving.seats.seat_states import ROLES
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement, Seat
@@ -56,7 +56,6 @@ from meshinfer.wire.runner_control import (
     LinkSample,
     Listening,
     Loaded,
-    Loading,
     LoadSeat,
     OriginGone,
     RunnerFailed,
@@ -183,9 +182,8 @@ class SeatRunners:
         can_load = False
 
         def fetched(done_bytes: int, total_bytes: int) -> None:
-            if files.held is None:  # then the runner reports what it has loaded
-                self._ledger.runner_said(files.key, Loading(done_bytes, total_bytes), trio.current_time())
-                self._changed()
+            key = files.held.key if files.held else files.key
+            self._count_files(key, "fetch" if can_load else "prepare", done_bytes, total_bytes)
 
         def begin(path: Path) -> None:
             nonlocal can_load
@@ -205,6 +203,10 @@ class SeatRunners:
             key = files.held.key if files.held else files.key
             await self.perform(self._ledger.fail(key, str(error), trio.current_time(), code))
 
+    def _count_files(self, key: SeatKey, step: LoadStep, done_bytes: int, total_bytes: int) -> None:
+        self._ledger.files_progressed(key, step, done_bytes, total_bytes, trio.current_time())
+        self._changed()
+
     async def _start(
         self, key: SeatKey, placement: Placement, starting: _Starting, files: _Files
     ) -> tuple[HeldRunner, LoadSeat] | None:
@@ -218,7 +220,7 @@ class SeatRunners:
             with starting.scope:
                 path = await self._nursery.start(self._fetch, files)
                 card = (await self._this_node.model_cards.get(placement.model_id)).card
-                draft_path = await self._draft_path(key, placement, card)
+                draft_path = await self._draft_path(key, placement)
                 engine = placement.engine_of(placement.seats[key.seat_index])
                 await self.may_start.wait()
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
@@ -274,25 +276,19 @@ class SeatRunners:
         await files.stored.wait()
         await _tell(runner, FilesStored())
 
-    async def _draft_path(self, key: SeatKey, placement: Placement, card: ModelCard) -> Path | None:
+    async def _draft_path(self, key: SeatKey, placement: Placement) -> Path | None:
         """The directory of the draft model or separate head; None if this seat has none, or its files are unavailable."""
         if not placement.draft or key.seat_index != placement.stages[-1 if placement.mtp else 0][0]:
             return None
-        # More than was fetched of the model itself: a count that does not grow would mean that the load has stalled.
-        before = card.weight_bytes(0, card.layer_count, Arithmetic.FLOAT32)
-
-        def fetched(done_bytes: int, total_bytes: int) -> None:
-            progress = Loading(before + done_bytes, before + total_bytes)
-            self._ledger.runner_said(key, progress, trio.current_time())
-            self._changed()
-
         try:
             if (
                 not placement.mtp
                 and (await self._this_node.model_cards.get(ModelId(placement.draft))).card.is_separate_head
             ):
                 return None  # the planner has found no memory for it
-            return await self._this_node.model_path(ModelId(placement.draft), fetched)
+            return await self._this_node.model_path(
+                ModelId(placement.draft), partial(self._count_files, key, "prepare")
+            )
         except (MeshinferError, OSError) as error:
             log.warning("%s continues without its draft model: %s", placement.model_id, error)
             return None

@@ -458,6 +458,8 @@ def test_failed_stream_does_not_end_with_done():
 
 def test_heartbeats_are_one_line_comments():
     assert _dialect(stream=True).sign_of_life(Waiting("loading", 0.4)) == b": loading 40%\n"
+    with_estimate = Waiting("loading", 0.4, seconds_left=240)
+    assert _dialect(stream=True).sign_of_life(with_estimate) == b": loading 40%\n: 4 min left\n"
     assert _dialect(stream=True).sign_of_life(None) == b": alive\n"
 
 

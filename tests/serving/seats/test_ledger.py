@@ -521,9 +521,9 @@ def test_fetched_files_do_not_count_as_loaded() -> None:
     book = ledger()
     book.lease(key(1), placement(), 60 * MIB, now=0.0)
     book.commit(ref(1), now=0.0)
-    book.runner_said(key(1), Loading(60, 60), 0.4)  # all files were fetched from a peer
+    book.files_progressed(key(1), "fetch", 60, 60, 0.4)  # all files were fetched from a peer
     book.runner_said(key(1), Listening(7, b"certificate"), 0.5)
-    assert book.reports()[0].progress == 0.0
+    assert book.reports()[0].progress == 0.95
     lose_the_other(book, now=1.0)
     assert book.reports()[0].loads
 
