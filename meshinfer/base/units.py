@@ -135,7 +135,9 @@ def format_layers(ranges: Sequence[Sequence[int]]) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """A duration in µs, ms or s: `210 µs`, `2.1 ms`, `1.40 s`."""
+    """A duration that can be compared with a similar one: `210 µs`, `2.1 ms`, `1.40 s`, `2.5 min`, `1 h 50 min`."""
+    if 99.995 <= seconds < math.inf:
+        return f"{seconds / 60:.1f} min" if seconds < 5970 else format_wait(seconds)
     if seconds < 0.9995e-3:
         return f"{seconds * 1e6:.0f} µs"
     return f"{seconds * 1e3:.1f} ms" if seconds < 0.99995 else f"{seconds:.2f} s"
@@ -143,6 +145,8 @@ def format_seconds(seconds: float) -> str:
 
 def format_rate(rate: float) -> str:
     """A number with three digits, and without an exponent if it is large: `0.58`, `17.4`, `1940`."""
+    if 0 < rate < 0.1:
+        return f"{rate:.2g}" if rate >= 0.01 else "under 0.01"
     return f"{rate:.3g}" if rate < 999.5 else f"{rate:.0f}"
 
 

@@ -168,7 +168,8 @@ def plan(
             running,
             download=answer.get("download"),
             home=home,
-            notes=workload_lines(answer, topology),
+            notes=workload_lines(answer, topology, prompt, output),
+            load_seconds=answer.get("load_seconds"),
         )
         out.print(shown, crop=False)
         if slow := remark_lines([each for each in answer.get("remarks", ()) if each["is_slow"]]):
@@ -221,6 +222,7 @@ def previews(
     download: Any = None,
     home: Path | None = None,
     notes: Sequence[str] = (),
+    load_seconds: float | None = None,
 ) -> RenderableType:
     """The running instances, the best plan with memory and speed, the other plans, unused nodes, and refusals."""
     plans = [preview for preview in answer if preview["error"] is None]
@@ -243,8 +245,9 @@ def previews(
         parts += map(Text, () if is_embedder(plans[0]) else other_formats(plans[0], nodes))
         if _lacks_snapshots(plans[0]):
             parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
-        if plans[0].get("prediction"):
-            parts.append(Text((embedder_figures if is_embedder(plans[0]) else figures)(plans[0]["prediction"])))
+        if prediction := plans[0].get("prediction"):
+            line = embedder_figures(prediction) if is_embedder(plans[0]) else figures(prediction, _holds_all(plans[0]))
+            parts.append(Text(line))
         parts += (Text(printable(line)) for line in notes)
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
     elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
@@ -254,6 +257,8 @@ def previews(
     parts += [
         Text(printable(line)) for line in downloads(download, plans[0].get("fetches", ()) if plans else (), nodes)
     ]
+    if load_seconds and plans[0].get("fetches"):
+        parts.append(Text(f"First load: about {format_wait(load_seconds)}{' after the download' if download else ''}"))
     if plans[1:]:
         parts += ["", Text("Alternatives", style="bold"), others_table(plans[1:], nodes)]
     if declined:
@@ -358,7 +363,14 @@ def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
     return table
 
 
-def figures(prediction: Any) -> str:
+def _holds_all(preview: Any) -> bool:
+    """Whether the KV cache holds a typical request in every slot."""
+    prediction, placement = preview["prediction"], preview.get("placement") or {}
+    tokens = prediction["concurrency"] * (prediction["prompt_tokens"] + prediction["output_tokens"])
+    return "concurrency" not in placement or tokens <= cache_tokens(placement)
+
+
+def figures(prediction: Any, with_concurrency: bool = True) -> str:
     """A prediction in one line."""
     note = "" if prediction["is_measured"] else "; partly based on assumptions, see --explain"
     together = f", {format_rate(prediction['served_tokens_per_second'])} with {prediction['concurrency']} at once"
@@ -366,11 +378,13 @@ def figures(prediction: Any) -> str:
         f"Predicted: prefill {format_rate(prediction['prompt_tokens'] / prediction['ttft_seconds'])} tokens/s, "
         f"first token after {format_seconds(prediction['ttft_seconds'])}; "
         f"decode {format_rate(prediction['tokens_per_second_alone'])} tokens/s alone"
-        f"{together if prediction['concurrency'] > 1 else ''}{note}"
+        f"{together if with_concurrency and prediction['concurrency'] > 1 else ''}{note}"
     )
 
 
-def workload_lines(answer: Any, nodes: dict[str, Any]) -> list[str]:
+def workload_lines(
+    answer: Any, nodes: dict[str, Any], prompt: int | None = None, output: int | None = None
+) -> list[str]:
     """The requests that the chosen plan assumes, and what idle nodes would gain for a long prompt."""
     chosen = next((each for each in answer["previews"] if each["error"] is None), None)
     if chosen is None or is_embedder(chosen) or not (prediction := chosen.get("prediction")):
@@ -381,6 +395,8 @@ def workload_lines(answer: Any, nodes: dict[str, Any]) -> list[str]:
     }
     sizes = f"prompts of {prediction['prompt_tokens']} tokens and responses of {prediction['output_tokens']}"
     lines = [f"Assumed: {sizes}{sources.get(answer.get('workload'), '')}"]
+    if prediction["prompt_tokens"] < (prompt or 0) or prediction["output_tokens"] < (output or 0):
+        lines.append("That is less than you asked for: --context or the model's own limit allows no more.")
     if shared := answer.get("shared_prefill"):
         helpers = ", ".join(name_of(each, nodes) for each in shared["helper_ids"])
         times = f"{format_seconds(shared['seconds'])} instead of {format_seconds(shared['alone_seconds'])}"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.ids import NodeId
@@ -18,7 +18,10 @@ from meshinfer.planning.stored_layers import missing_ranges, stored_for, stored_
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel
 from meshinfer.topology.graph import Topology, quantise
-from meshinfer.topology.placement import Placement, Seat
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+if TYPE_CHECKING:
+    from meshinfer.planning.plan import Plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +50,11 @@ def fetch_rates(topology: Topology, sources: Collection[NodeId]) -> dict[NodeId,
 
     Limited to the speed of a disk.
     """
-    rates = dict.fromkeys(topology.by_id, UNMEASURED_BANDWIDTH)
+    rates = dict.fromkeys(topology.by_id, 0.0)
     for link in topology.links:
         if link.source in sources and link.bandwidth_bytes_per_second:
             rates[link.target] = max(rates[link.target], quantise(link.bandwidth_bytes_per_second))
-    return {node_id: min(rate, UNMEASURED_DISK) for node_id, rate in rates.items()}
+    return {node_id: min(rate or UNMEASURED_BANDWIDTH, UNMEASURED_DISK) for node_id, rate in rates.items()}
 
 
 def fetches(
@@ -81,6 +84,20 @@ def fetches_in(
         return tuple(Fetch(node_id, count, count / rates[node_id]) for node_id, count in needed.items())
 
     return of
+
+
+def load_seconds(plan: Plan, topology: Topology) -> float:
+    """The time until all seats have fetched and read their layers, without a download from the hub."""
+    fetching = {each.node_id for each in plan.fetches}
+    fetch_seconds = sum(each.seconds for each in plan.fetches)  # they share the sender's link, or the Wi-Fi
+    ends = [fetch_seconds]
+    for seat, memory in zip(plan.placement.seats, plan.memory, strict=True):
+        node = topology.by_id.get(seat.node_id)
+        read_seconds = memory.weight_bytes / ((node.disk_bytes_per_second if node else 0) or UNMEASURED_DISK)
+        # MLX reads each layer when it has arrived; llama.cpp waits for all.
+        waits = seat.node_id in fetching and plan.placement.engine_of(seat) == LLAMA_ENGINE
+        ends.append(read_seconds + waits * fetch_seconds)
+    return max(ends)
 
 
 def _file_bytes(card: ModelCard, start: int, end: int, seat: Seat) -> int:

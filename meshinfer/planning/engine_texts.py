@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
-from meshinfer.base.units import format_bytes
+from meshinfer.base.units import format_bytes, format_rate
 from meshinfer.planning.engines import BOTH, IDEFICS_TYPES, MLX_ALONE, Engines, cut_points, engines_of
 from meshinfer.planning.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
 from meshinfer.planning.model_card import ModelCard
@@ -142,7 +142,7 @@ def experts_on_disk(topology: Topology, plan: Plan, tokens_per_second_in_ram: fl
     size, nodes = sum(seat.disk_bytes for seat in seats), list(dict.fromkeys(seat.node_id for seat in seats))
     return (
         f"{format_bytes(size)} of experts stay on the disk of {names(topology, nodes)}: "
-        f"{plan.prediction.tokens_per_second_alone:.3g} tokens/s, instead of {tokens_per_second_in_ram:.3g} with enough RAM."
+        f"{format_rate(plan.prediction.tokens_per_second_alone)} tokens/s, instead of {format_rate(tokens_per_second_in_ram)} with enough RAM."
     )[:512]
 
 

@@ -82,7 +82,7 @@ def test_format_bytes(count, shown):
 @pytest.mark.parametrize(
     ("seconds", "shown"),
     [(0, "0 µs"), (0.00021, "210 µs"), (0.0021, "2.1 ms"), (0.9, "900.0 ms"), (1.4, "1.40 s"), (0.00099999, "1.0 ms"),
-     (0.99999, "1.00 s")],
+     (0.99999, "1.00 s"), (150, "2.5 min"), (6600, "1 h 50 min")],
 )  # fmt: skip
 def test_format_seconds(seconds, shown):
     assert format_seconds(seconds) == shown
@@ -90,6 +90,7 @@ def test_format_seconds(seconds, shown):
 
 def test_format_rate_has_no_exponent():
     assert [format_rate(rate) for rate in (0.5812, 17.44, 999.6, 1940.2)] == ["0.581", "17.4", "1000", "1940"]
+    assert [format_rate(rate) for rate in (7e-6, 0.000713, 0.0713)] == ["under 0.01", "under 0.01", "0.071"]
 
 
 @pytest.mark.parametrize("text", ["smollm2-135m", "HuggingFaceTB/SmolLM2-135M-Instruct", "a/b", "Qwen2.5_1-x"])

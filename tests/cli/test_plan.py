@@ -113,11 +113,13 @@ def test_a_model_that_has_to_be_downloaded(planner: ScriptedAgent):
     fetches = [{"node_id": BEN, "file_bytes": 2 * 2**30, "seconds": 70.0}]
     download = {"address": "https://hub/a/b", "file_bytes": 6 * 2**30, "seconds": 515.0, "bytes_per_second": 12.5e6}
     answer = {"previews": [{**CHOICE, "fetches": fetches}], "download": {**download, "rate_is": "assumed"}}
-    planner.says("/instance/previews", answer)
+    planner.says("/instance/previews", answer | {"load_seconds": 130.0})
 
     shown = run(planner, "--download-rate", "100Mbit/s").stdout
     assert "6.00 GiB from https://hub/a/b, 9 min at 100 Mbit/s (assumed, see --download-rate)" in shown
-    assert "Fetched from the node that pulls it: ben 2.00 GiB (70 s)" in shown
+    assert (
+        "Fetched from the node that pulls it: ben 2.00 GiB (70 s)\nFirst load: about 2 min after the download" in shown
+    )
     assert parse_qs(urlsplit(planner.asked[-1][0]).query)["download_rate"] == ["100Mbit/s"]
 
 
@@ -246,3 +248,11 @@ def test_equal_refusals_are_combined_in_one_line():
     other = {"error": "nobody may", "nodes": []}
 
     assert told_once([*alike, other], NODES) == ["anna, ben alone: too small", "nobody may"]
+
+
+def test_requests_that_exceed_the_kv_cache_get_no_false_figures(planner: ScriptedAgent):
+    small = {"placement": {"concurrency": 4, "context_tokens": 128}, "prediction": PREDICTION}
+    planner.says("/instance/previews", {"previews": [CHOICE | small]})
+    shown = run(planner, "--prompt", "30000").stdout
+    assert "less than you asked for" in shown
+    assert "at once" not in shown

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +12,7 @@ from trio.testing import MockClock
 
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.downloads import fetches
+from meshinfer.planning.downloads import fetches, load_seconds
 from meshinfer.planning.planner import plan
 from meshinfer.planning.replicas import spare_copies
 from meshinfer.planning.stored_layers import missing_layers, stores, stores_seat
@@ -21,6 +22,7 @@ from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_car
 from meshinfer.testing.cluster import at_once
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 MODEL = model_card()
@@ -178,3 +180,14 @@ def test_the_gpus_of_a_machine_count_as_one_copy() -> None:
     assert spare_copies(SPLIT, C, nodes) == ((0, 3), (3, 6))
     in_common_store = [node_card("a"), node_card("b", main_node_id=A), with_part("c", (6, 8))]
     assert spare_copies(SPLIT, C, in_common_store) == ((0, 3), (3, 6))
+
+
+def test_a_first_load_shares_a_slow_link_among_its_fetches() -> None:
+    nodes = [node_card("a"), with_part("b"), with_part("c")]
+    topology = Topology.of(
+        nodes, [Link(one, other, 0.003, bandwidth_bytes_per_second=1e6) for one, other in permutations((A, B, C), 2)]
+    )
+    chosen = plan(topology, MODEL, Workload(512, 1), Constraints(layers=((B, 3), (C, 2))), may_fetch=True).plans[0]
+    one, other = fetches(MODEL, chosen.placement, topology)
+    assert one.seconds == one.file_bytes / 1e6
+    assert load_seconds(replace(chosen, fetches=(one, other)), topology) == one.seconds + other.seconds

@@ -60,6 +60,7 @@ from meshinfer.base.units import parse_bytes, parse_rate
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of, parse_model_name
 from meshinfer.models.forms import ChosenForm, error_of_both, is_unavailable
+from meshinfer.planning.downloads import load_seconds
 from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.model_form import GGUF_FORM, form_for
@@ -242,6 +243,7 @@ class ControlApi(Endpoints):
                 "declined": [declined_to_json(declined) for declined in preview.declined],
                 "losses": losses_to_json(preview.losses),
                 "download": preview.download and download_to_json(preview.download, stated_rate),
+                "load_seconds": load_seconds(preview.plans[0], topology) if preview.plans else None,
                 "evicts": list(preview.evicts),
                 "workload": "requested" if place.workload.has_chosen_sizes else source,
                 "shared_prefill": card and self._shared_prefill(place, preview.plans[0], card, topology),
@@ -395,10 +397,18 @@ class ControlApi(Endpoints):
     ) -> list[Place]:
         """The reservation that `options` request, followed by smaller ones where the options allow it."""
         model_id, workload, constraints = await self._interpret(options, card_of)
+        tokens, limit = 1, workload.context_tokens
+        if workload.has_chosen_sizes:  # plan the pool that such a request would get
+            limit = context_limit(await card_of(model_id))
+            tokens = min(workload.prompt_tokens + workload.output_tokens, limit)
         if options.context:
             workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
         else:
-            workloads = [workload] if options.concurrency else pool_sizes(workload, 1, workload.context_tokens)
+            workloads = pool_sizes(workload, tokens, limit)
+            if options.concurrency:
+                with_slots = [each for each in workloads if each.concurrency == options.concurrency]
+                workloads = with_slots if tokens > workload.pool_tokens else [workload]
+        workloads = [_shortened(each, min(limit, each.pool_tokens)) for each in workloads]
         of_nodes = replace(constraints, activations="", kv_cache="", engine="", disk_experts="")
         is_fixed = of_nodes != Constraints() or workload.objective != "latency"
         return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
@@ -468,6 +478,15 @@ class ControlApi(Endpoints):
         return [refusal_to_json(place.model_id, refusal) for refusal in preview.refusals]
 
 
+def _shortened(workload: Workload, most_tokens: int) -> Workload:
+    """`workload` with chosen sizes that fit `most_tokens`. Both shrink, so that decode keeps its weight in the plan."""
+    tokens = workload.prompt_tokens + workload.output_tokens
+    if not workload.has_chosen_sizes or tokens <= most_tokens:
+        return workload
+    output = max(1, workload.output_tokens * most_tokens // tokens)
+    return replace(workload, prompt_tokens=max(1, most_tokens - output), output_tokens=output)
+
+
 def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[str, Any]:
     """An instance, with the state of each seat. `topology` gives the names of devices."""
     seats: list[dict[str, Any]] = []
@@ -498,6 +517,7 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "outlived": [{"epoch": epoch, "placement_id": key} for epoch, key in sorted(instance.superseded)],
         "state": instance.state,
         "progress": instance.progress,
+        **({"seconds_left": instance.seconds_left} if instance.seconds_left else {}),
         "error": instance.error,
         "seats": seats,
         "placement": placement_to_json(instance.placement),

@@ -41,6 +41,7 @@ class InstanceAnswer(TypedDict):
     epoch: int
     state: Literal["placing", "loading", "ready", "broken"]
     progress: float
+    seconds_left: NotRequired[int]
     error: str
     seats: list[SeatAnswer]
     placement: Placement
@@ -125,6 +126,7 @@ class PreviewsAnswer(TypedDict):
     download: dict[str, Any] | None
     evicts: NotRequired[list[str]]
     workload: NotRequired[Literal["requested", "recent", "default"]]
+    load_seconds: NotRequired[float | None]
     shared_prefill: NotRequired[SharedPrefillPreview | None]
     remarks: NotRequired[list[NodeRemark]]
 

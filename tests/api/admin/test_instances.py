@@ -247,3 +247,16 @@ async def test_a_draft_model_needs_the_same_vocabulary(tmp_path: Path):
             assert (refused.status_code, refused.json()["error"]["param"]) == (422, "draft")
             assert "another vocabulary" in refused.json()["error"]["message"]
         assert (await server.http("GET", f"/instance/previews?model_id={MODEL}&draft=who/knows")).status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("query", "pool_tokens"),
+    [("3000", 4096), ("3000&concurrency=2", 4096), ("30000", 4096), ("3000&context=256", 1024), ("10", 1024)],
+)
+async def test_the_pool_holds_the_request_that_is_planned_for(tmp_path: Path, query: str, pool_tokens: int):
+    async with running(tmp_path, context_tokens=256, concurrency=4) as server:
+        answer = await server.http(
+            "GET", f"/instance/previews?model_id={MODEL}&output_tokens=500&prompt_tokens={query}"
+        )
+    placement = answer.json()["previews"][0]["placement"]
+    assert placement["context_tokens"] * placement["concurrency"] == pool_tokens
