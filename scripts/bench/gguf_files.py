@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import IO, Any
 
 import numpy as np
 
@@ -187,11 +189,18 @@ def add_random_matrix(writer: Any, name: str, rows: int, columns: int, kind: str
         numbers = random.standard_normal((*stack, rows, columns), np.float32) / 50
         writer.add_tensor(name, gguf.quantize(numbers, number).view(np.uint8), raw_dtype=number)
         return
-    blocks = random.integers(0, 256, (*stack, rows, columns // per_block, block_bytes), dtype=np.uint8)
-    begin = block_bytes - 2 if kind == "Q6_K" else 0
-    scales = np.full(SCALES.get(kind, 1), 1e-4, np.float16).view(np.uint8)
-    blocks[..., begin : begin + len(scales)] = scales
-    writer.add_tensor(name, blocks.reshape(*stack, rows, -1), raw_dtype=number)
+
+    def tofile(file: IO[bytes]) -> None:
+        blocks = random.integers(0, 256, (*stack, rows, columns // per_block, block_bytes), dtype=np.uint8)
+        begin = block_bytes - 2 if kind == "Q6_K" else 0
+        scales = np.full(SCALES.get(kind, 1), 1e-4, np.float16).view(np.uint8)
+        blocks[..., begin : begin + len(scales)] = scales
+        file.write(blocks.data)
+
+    # A lazy tensor, so that a file may be larger than the RAM.
+    shape = (*stack, rows, columns // per_block * block_bytes)
+    lazy = SimpleNamespace(shape=shape, dtype=np.dtype(np.uint8), nbytes=math.prod(shape), tofile=tofile)
+    writer.add_tensor(name, lazy, raw_dtype=number)
 
 
 # --- text -----------------------------------------------------------------------------------------

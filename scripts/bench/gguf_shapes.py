@@ -15,7 +15,7 @@ from scripts.bench.gguf_files import add_random_matrix
 HIDDEN = 2048
 LINEAR_HEADS, LINEAR_WIDTH, TAPS, INTERVAL = 16, 128, 4, 4
 """Of linear attention. Every fourth layer has full attention instead."""
-EXPERTS, EXPERTS_PER_TOKEN = 128, 8
+EXPERTS_PER_TOKEN = 8
 TYPES = {"Q4_K_M": ("Q4_K", "Q6_K"), "Q4_0": ("Q4_0", "Q4_0")}
 """The type of most tensors, and that of the output layer and of every second layer's values and down projection."""
 
@@ -29,20 +29,30 @@ class Shape:
     kv_heads: int
     head_width: int
     inner: int
+    experts: int = 0
+    value_heads: int = 0
+    """Of linear attention. 0: it has none."""
+    context_tokens: int = 32768
 
 
 SHAPES = {
     "dense": Shape("TinyLlama 1.1B", "llama", 22, 32, 4, 64, 5632),
-    "moe": Shape("6 layers of Qwen3-30B-A3B", "qwen3moe", 6, 32, 4, 128, 768),
-    "hybrid": Shape("12 layers of Qwen3.5-2B", "qwen35", 12, 8, 2, 256, 6144),
+    "moe": Shape("6 layers of Qwen3-30B-A3B", "qwen3moe", 6, 32, 4, 128, 768, experts=128),
+    "hybrid": Shape("12 layers of Qwen3.5-2B", "qwen35", 12, 8, 2, 256, 6144, value_heads=LINEAR_HEADS),
 }
+HYBRID_MOE = Shape(
+    "Qwen3.6-35B-A3B", "qwen35moe", 40, 16, 2, 256, 512, experts=256, value_heads=32, context_tokens=262144
+)
+"""A layer has 0.5 GB."""
 
 
 def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
     """The file of one of `SHAPES`, with SmolLM2's tokenizer. The first call makes it."""
-    path, shape = DIRECTORY / f"{name}-shape.{kind}.gguf", SHAPES[name]
-    if path.exists():
-        return path
+    path = DIRECTORY / f"{name}-shape.{kind}.gguf"
+    return path if path.exists() else write_gguf(path, SHAPES[name], kind)
+
+
+def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     writer = gguf.GGUFWriter(str(path.with_suffix(".part")), shape.architecture)
     fields = gguf.GGUFReader(small_gguf(DIRECTORY)).fields
@@ -52,7 +62,7 @@ def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
     vocabulary = len(fields["tokenizer.ggml.tokens"].data)
     for key, size in (_sizes(shape) | {"vocab_size": vocabulary}).items():
         writer.add_uint32(f"{shape.architecture}.{key}", size)
-    if shape.architecture == "qwen35":
+    if shape.value_heads:
         writer.add_rope_dimension_sections([11, 11, 10, 0])
     writer.add_layer_norm_rms_eps(1e-6)
     usual, finer = TYPES[kind]
@@ -70,36 +80,39 @@ def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
 
 def _sizes(shape: Shape) -> dict[str, int]:
     sizes = {
-        "block_count": shape.layers, "context_length": 32768, "embedding_length": HIDDEN, "feed_forward_length": shape.inner,
+        "block_count": shape.layers, "context_length": shape.context_tokens, "embedding_length": HIDDEN, "feed_forward_length": shape.inner,
         "attention.head_count": shape.heads, "attention.head_count_kv": shape.kv_heads, "attention.key_length": shape.head_width,
         "attention.value_length": shape.head_width, "rope.dimension_count": shape.head_width,
     }  # fmt: skip
-    if shape.architecture == "qwen3moe":
+    if shape.experts:
         sizes |= {
-            "expert_count": EXPERTS,
+            "expert_count": shape.experts,
             "expert_used_count": EXPERTS_PER_TOKEN,
             "expert_feed_forward_length": shape.inner,
         }
-    if shape.architecture == "qwen35":
+    if shape.experts and shape.value_heads:
+        sizes["expert_shared_feed_forward_length"] = shape.inner
+    if shape.value_heads:
         sizes |= {
-            "rope.dimension_count": shape.head_width // 4, "ssm.conv_kernel": TAPS, "ssm.inner_size": LINEAR_HEADS * LINEAR_WIDTH,
-            "ssm.state_size": LINEAR_WIDTH, "ssm.group_count": LINEAR_HEADS, "ssm.time_step_rank": LINEAR_HEADS,
+            "rope.dimension_count": shape.head_width // 4, "ssm.conv_kernel": TAPS, "ssm.inner_size": shape.value_heads * LINEAR_WIDTH,
+            "ssm.state_size": LINEAR_WIDTH, "ssm.group_count": LINEAR_HEADS, "ssm.time_step_rank": shape.value_heads,
             "full_attention_interval": INTERVAL,
         }  # fmt: skip
     return sizes
 
 
 def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) -> None:
-    is_hybrid, is_moe = shape.architecture == "qwen35", shape.architecture == "qwen3moe"
-    queries, linear = shape.heads * shape.head_width, LINEAR_HEADS * LINEAR_WIDTH
+    is_hybrid, is_moe = bool(shape.value_heads), bool(shape.experts)
+    queries, linear = shape.heads * shape.head_width, shape.value_heads * LINEAR_WIDTH
+    qkv = 2 * LINEAR_HEADS * LINEAR_WIDTH + linear
     ones: dict[str, Any] = dict.fromkeys(
         ("attn_norm.weight", f"{'post_attention' if is_hybrid else 'ffn'}_norm.weight"), HIDDEN
     )
     if is_hybrid and (layer + 1) % INTERVAL:
-        matrices = {"attn_qkv": (3 * linear, HIDDEN), "attn_gate": (linear, HIDDEN), "ssm_out": (HIDDEN, linear)}
-        matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (LINEAR_HEADS, HIDDEN))
-        ones |= {"ssm_conv1d.weight": (3 * linear, TAPS), "ssm_dt.bias": LINEAR_HEADS, "ssm_norm.weight": LINEAR_WIDTH}
-        writer.add_tensor(f"blk.{layer}.ssm_a", np.full(LINEAR_HEADS, -0.1, np.float32))
+        matrices = {"attn_qkv": (qkv, HIDDEN), "attn_gate": (linear, HIDDEN), "ssm_out": (HIDDEN, linear)}
+        matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (shape.value_heads, HIDDEN))
+        ones |= {"ssm_conv1d.weight": (qkv, TAPS), "ssm_dt.bias": shape.value_heads, "ssm_norm.weight": LINEAR_WIDTH}
+        writer.add_tensor(f"blk.{layer}.ssm_a", np.full(shape.value_heads, -0.1, np.float32))
     else:
         matrices = {"attn_q": (queries * (2 if is_hybrid else 1), HIDDEN), "attn_output": (HIDDEN, queries)}
         matrices |= dict.fromkeys(("attn_k", "attn_v"), (shape.kv_heads * shape.head_width, HIDDEN))
@@ -113,9 +126,12 @@ def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) ->
         "down": (HIDDEN, shape.inner),
     }.items():
         tensor = f"blk.{layer}.ffn_{name}{'_exps' if is_moe else ''}.weight"
-        add_random_matrix(writer, tensor, *size, finer if name == "down" else usual, (EXPERTS,) if is_moe else ())
+        add_random_matrix(writer, tensor, *size, finer if name == "down" else usual, (shape.experts,) if is_moe else ())
+        if is_moe and is_hybrid:
+            add_random_matrix(writer, tensor.replace("_exps", "_shexp"), *size, finer if name == "down" else usual)
+            ones["ffn_gate_inp_shexp.weight"] = HIDDEN
     if is_moe:
-        router = np.random.default_rng(layer).normal(0, 0.02, (EXPERTS, HIDDEN))
+        router = np.random.default_rng(layer).normal(0, 0.02, (shape.experts, HIDDEN))
         writer.add_tensor(f"blk.{layer}.ffn_gate_inp.weight", router.astype(np.float32))
     for name, size in ones.items():
         writer.add_tensor(f"blk.{layer}.{name}", np.ones(size, np.float32))

@@ -1,6 +1,7 @@
 """A model that no node can hold alone: planned from the hub, fetched, loaded, answering, and a node is killed.
 
     python -m scripts.bench.large_model DIRECTORY [--layers 32] [--memory 2.5GiB] [--only serve spread share]
+    python -m scripts.bench.large_model DIRECTORY --wifi 300 [--layers 32] [--memory 10GiB] [--prompt 28000]
 
 Llama 3.1 8B's shape with random 4-bit weights, made and stored once in DIRECTORY, and a hub on loopback. Agents with a home each
 may use `--memory`.
@@ -9,6 +10,9 @@ may use `--memory`.
               from there. A fourth agent joins, and one of the three is killed in the middle of an answer.
     spread    three agents bring the model to their mesh with `models pull --spread`, and load it
     share     the same, but one of the agents has the model, and nothing comes from the hub
+
+`--wifi` instead runs the layers of Qwen3.6-35B-A3B on two laptops (`large_model_wifi`). That needs root, llama.cpp, 20 GiB of RAM
+and 35 GB of disk. `--layers 4 --memory 1800MiB` is a small trial.
 """
 
 from __future__ import annotations
@@ -29,10 +33,11 @@ from typing import Any
 import httpx
 
 from meshinfer.base.ids import ModelId
-from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.base.units import format_bytes, format_wait, parse_bytes
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.hub_server import hub_server
+from scripts.bench.large_model_wifi import on_wifi
 from tests.e2e.mesh import LocalMesh, get, local_mesh, wait_until
 
 MODEL = "bench/llama-8b-shape"
@@ -61,11 +66,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--layers", type=int, default=32)
-    parser.add_argument("--memory", default="2.5GiB", help="that each agent may use")
+    parser.add_argument("--memory", help="that each agent may use")
+    parser.add_argument("--wifi", type=float, metavar="MBIT", help="the rate of an emulated Wi-Fi")
+    parser.add_argument("--prompt", type=int, default=28_000, help="with --wifi: tokens of the long prompt")
     parser.add_argument(
         "--only", nargs="*", default=["serve", "spread", "share"], help="nothing: make the model and end"
     )
     given = parser.parse_args()
+    given.memory = given.memory or ("10GiB" if given.wifi else "2.5GiB")
+    if given.wifi:
+        on_wifi(given.directory, given.layers, parse_bytes(given.memory), given.wifi, given.prompt)
+        return
     model = make_in_process(given.directory, given.layers)
     stored = ModelStore(given.directory / f"stored-{given.layers}")
     pull(str(model), stored, lambda _: None, MODEL)
