@@ -46,14 +46,21 @@ def reasons(
     constraints: Constraints,
     *,
     is_running: bool = False,
+    besides_speed: tuple[str, str] | None = None,
 ) -> list[str]:
     """Why the first of `plans` was chosen, and why each of the others was not.
 
-    `too_small` are the refusals of nodes that cannot hold the model alone, largest first.
+    `too_small` are the refusals of nodes that cannot hold the model alone, largest first. If speed did not decide,
+    `besides_speed` says what speaks for the first plan, and what against a faster one.
     """
     choice = plans[0]
     why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _restricting_options(constraints))
-    verdicts = (why if each is choice else _why_not(topology, choice, each) for each in plans)
+    verdicts = [f"{besides_speed[0]}: {_figures(choice)}" if besides_speed else why]
+    for each in plans[1:]:
+        if besides_speed and each.objective_seconds <= choice.objective_seconds:
+            verdicts.append(f"{besides_speed[1]}; {takes(each.prediction, choice.prediction)}")
+        else:
+            verdicts.append(_why_not(topology, choice, each))
     return [
         clip(
             verdict

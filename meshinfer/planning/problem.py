@@ -25,7 +25,7 @@ from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.seat_choice import NodeEngines
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
-from meshinfer.planning.stored_layers import has_some, holds
+from meshinfer.planning.stored_layers import has_some, holds, stored_in_any_rank
 from meshinfer.planning.vision import can_encode
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
@@ -125,9 +125,8 @@ class Problem:
                 arithmetic=node.arithmetic,
                 overhead_bytes=node.runner_overhead_bytes,
                 free_bytes=node.memory_free_bytes,
-                # A node that has some layers most likely had them in the same placement, so it gets the same ones
-                # again.
-                fetch_bytes_per_second=0.0 if has_some(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
+                fetch_bytes_per_second=0.0 if holds(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
+                stored=stored_in_any_rank(node, self.card),
                 layers=self._layers.get(node.node_id, 0),
                 kv_format=node.kv_format_for(self.kv_format),
                 may_be_first=can_encode(node, self.card),
@@ -201,7 +200,7 @@ class Problem:
     @cached_property
     def _fetch_rates(self) -> dict[NodeId, float]:
         """Bytes per second at which each node would fetch the files from a node that has them."""
-        return fetch_rates(self.topology, {node.node_id for node in self.topology.nodes if holds(node, self.card)})
+        return fetch_rates(self.topology, {node.node_id for node in self.topology.nodes if has_some(node, self.card)})
 
     # --- links ----------------------------------------------------------------------------------
 

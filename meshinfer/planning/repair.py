@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice, pairwise, product
+from itertools import islice, product
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cut_points import boundaries
@@ -212,33 +212,47 @@ def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chu
     is_plain = old.strategy == "pipeline" and len(nodes) == len(seats) > 0 and nodes <= topology.by_id.keys()
     if not is_plain or not any(map(lost.has_blocks_on, lost.backups)):
         return None
-    bounds = (0, *cut_points(card, old.engines), card.layer_count) if card.engines else boundaries(card)
     cuts = [seat.start for seat in seats] + [card.layer_count]
     if lost.index == 0 or (lost.index < len(seats) and seats[lost.index - 1].node_id not in lost.backups):
         cuts[lost.index] = lost.seat.start
+    return with_fitted_cuts(_with_seats(old, seats, card), cuts, topology, card, chunk_tokens)
+
+
+def with_fitted_cuts(
+    pipeline: Placement, cuts: Sequence[int], topology: Topology, card: ModelCard, chunk_tokens: int
+) -> Placement | None:
+    """The seats of `pipeline` in their order, with `cuts` moved only as far as memory requires. None if a cut is illegal.
+
+    The first seat is left with what the others cannot hold, so the result needs a check.
+    A seat keeps its engine, and its devices if its layers stay and fit. One that ends up without layers is left out.
+    """
+    bounds = (0, *cut_points(card, pipeline.engines), card.layer_count) if card.engines else boundaries(card)
     if not {*cuts} <= {*bounds}:
         return None
+    pipeline, cuts = replace(pipeline, snapshots=min(pipeline.snapshots, USUAL_SNAPSHOTS)), list(cuts)
 
-    def with_cuts(chosen: Iterable[int]) -> Placement:
-        now = [replace(seat, start=start, end=end) for seat, (start, end) in zip(seats, pairwise(cuts), strict=True)]
-        changed = [index for index in chosen if now[index] != seats[index]]
-        placement = replace(_with_seats(old, now, card), snapshots=min(old.snapshots, USUAL_SNAPSHOTS))
-        if card.engines:
-            now = with_engines(placement, changed, topology, card, chunk_tokens, changed)
-        return replace(placement, seats=tuple(now))
+    def fits(seat: Seat) -> bool:
+        alone = replace(pipeline, seats=(seat,))
+        return not seat_memory(card, alone, 0, topology.by_id[seat.node_id], chunk_tokens).shortfall_bytes
 
-    def shrink(index: int, edge: int, step: int) -> bool:
-        """Move one of a seat's two cuts inwards until the seat fits. Returns whether any layers are left."""
-        node = topology.by_id[seats[index].node_id]
-        while cuts[index] < cuts[index + 1]:
-            if not seat_memory(card, with_cuts([index]), index, node, chunk_tokens).shortfall_bytes:
-                return True
+    def seat_at(index: int) -> Seat:
+        seat = replace(pipeline.seats[index], start=cuts[index], end=cuts[index + 1])
+        if not card.engines or (seat == pipeline.seats[index] and fits(seat)):
+            return seat
+        return with_engines(replace(pipeline, seats=(seat,)), [0], topology, card, chunk_tokens, [0])[0]
+
+    def shrink(index: int, edge: int, step: int) -> None:
+        """Move one of a seat's two cuts inwards until the seat fits."""
+        while cuts[index] < cuts[index + 1] and not fits(seat_at(index)):
             cuts[edge] = bounds[bounds.index(cuts[edge]) + step]
-        return False
 
-    forwards = all(shrink(index, index + 1, -1) for index in range(len(seats) - 1))
-    backwards = forwards and all(shrink(index, index, 1) for index in range(len(seats) - 1, 0, -1))
-    return with_cuts(range(len(seats))) if backwards else None
+    count = len(pipeline.seats)
+    for index in range(count - 1):
+        shrink(index, index + 1, -1)
+    for index in range(count - 1, 0, -1):
+        shrink(index, index, 1)
+    seats = tuple(seat_at(index) for index in range(count) if cuts[index] < cuts[index + 1])
+    return replace(pipeline, seats=seats)
 
 
 def with_engines(

@@ -32,6 +32,7 @@ from meshinfer.planning.measured import NodeRates
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.objective import ObjectiveTerms, picoseconds
+from meshinfer.planning.stored_layers import missing_ranges
 from meshinfer.planning.vision import image_seconds, images_per_objective
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
@@ -125,6 +126,8 @@ class NodeTraits:
     experts: NodeSpeed | None = None
     """The speed of experts that are not on the device of their layer."""
     may_be_first: bool = True
+    stored: tuple[tuple[int, int], ...] = ()
+    """The ranges of layers that it need not fetch."""
 
 
 class StageHosts:
@@ -232,7 +235,7 @@ class StageHosts:
         kv_format = largest_format(traits.kv_format for traits in ranks)
         work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
         chunk, run = self._prefix_sums(
-            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks), ranks[0].experts
+            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks, len(work.layers)), ranks[0].experts
         )
         stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
         overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))
@@ -265,7 +268,7 @@ class StageHosts:
         speeds: tuple[NodeSpeed, ...],
         inner: LinkSpeed | None,
         all_reduce: tuple[float, bool],
-        seconds_per_byte: float,
+        seconds_per_byte: tuple[float, ...],
         experts: NodeSpeed | None,
     ) -> tuple[tuple[int, ...], ...]:
         """(`StageHost.chunk`, `StageHost.run`): prefix sums over the blocks."""
@@ -282,23 +285,21 @@ class StageHosts:
             )
         decode = partial(layer_decode_seconds, batch=terms.batch, context=terms.context, share=share)
         prefill = partial(layer_prefill_seconds, chunk=terms.chunk_tokens, context=terms.chunk_context, share=share)
-        costs: dict[int, tuple[int, int, int]] = {}
+        costs: dict[int, tuple[int, int]] = {}
         layers: list[tuple[int, int]] = []
-        for layer in work.layers:
+        for layer, byte_seconds in zip(work.layers, seconds_per_byte, strict=True):
             # Equal layers share one object, so each is computed once.
             if id(layer) not in costs:
                 step, chunk = (
                     reduce + max(picoseconds(with_experts_seconds(seconds, layer, speed, experts)) for speed in speeds)
                     for reduce, seconds in ((reduce_step, decode), (reduce_chunk, prefill))
                 )
-                weights = layer.dense_bytes + layer.experts * layer.expert_bytes
-                fetching = picoseconds(weights * seconds_per_byte)
-                costs[id(layer)] = chunk, step, chunk + terms.steps * step + fetching
-            chunk, step, total = costs[id(layer)]
-            layers.append((terms.at_bottleneck(chunk, step), total))
-        for index in range(work.prefilled_layers, len(layers)):
-            chunk, step, total = costs[id(work.layers[index])]
-            layers[index] = terms.at_bottleneck(reduce_chunk, step), total - chunk + reduce_chunk
+                costs[id(layer)] = chunk, step
+            chunk, step = costs[id(layer)]
+            if len(layers) >= work.prefilled_layers:
+                chunk = reduce_chunk
+            fetching = picoseconds((layer.dense_bytes + layer.experts * layer.expert_bytes) * byte_seconds)
+            layers.append((terms.at_bottleneck(chunk, step), chunk + terms.steps * step + fetching))
         sums = [tuple(accumulate(column, initial=0)) for column in zip(*layers, strict=True)]
         self._tables[key] = tuple(tuple(column[bound] for bound in self.bounds) for column in sums)
         return self._tables[key]
@@ -319,12 +320,13 @@ def with_layer_count(host: StageHost, layers: int, bounds: Sequence[int]) -> Sta
     return replace(host, latest=tuple(rising), soonest=tuple(soonest))
 
 
-def _seconds_per_byte(ranks: Sequence[NodeTraits]) -> float:
-    """J per byte of weights that must be fetched first. Each rank of a group fetches the whole files, at the same
-    time.
-    """
-    slowest = min((each.fetch_bytes_per_second for each in ranks if each.fetch_bytes_per_second), default=0.0)
-    return 1 / (slowest * REQUESTS_PER_MOVE) if slowest else 0.0
+def _seconds_per_byte(ranks: Sequence[NodeTraits], layer_count: int) -> tuple[float, ...]:
+    """For each layer, J per byte of weights that must be fetched first. The ranks of a group fetch at the same time."""
+    seconds = [0.0] * layer_count
+    for each in sorted(ranks, key=lambda each: -each.fetch_bytes_per_second):  # the slowest one counts
+        for start, end in missing_ranges(each.stored, 0, layer_count) if each.fetch_bytes_per_second else ():
+            seconds[start:end] = [1 / (each.fetch_bytes_per_second * REQUESTS_PER_MOVE)] * (end - start)
+    return tuple(seconds)
 
 
 # --- links between ranks --------------------------------------------------------------------------

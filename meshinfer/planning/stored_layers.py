@@ -24,7 +24,12 @@ def stored_layers(node: NodeCard, card: ModelCard) -> tuple[tuple[int, int], ...
 
 def has_some(node: NodeCard, card: ModelCard) -> bool:
     """Whether the node has any of the model's layers, or a rank's part of them."""
-    return bool(stored_layers(node, card) or _rank_parts((node,), card))
+    return bool(stored_in_any_rank(node, card))
+
+
+def stored_in_any_rank(node: NodeCard, card: ModelCard) -> tuple[tuple[int, int], ...]:
+    """As `stored_layers`, with the layers of which the node has only a tensor rank's part."""
+    return stored_layers(node, card) + tuple(span for part in _rank_parts((node,), card) for span in part.layers)
 
 
 def stored_for(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[tuple[int, int], ...]:

@@ -130,6 +130,8 @@ class Place:
     """See `Placement.is_fixed`."""
     copy_depth: Annotated[int, between(0, 2**53)] = 0
     """See `Placement.copy_depth`."""
+    keeps_order: bool = False
+    """The nodes of the replaced pipeline stay in their order, and its cuts move only as far as memory requires."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields = placement.to_json()
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     fields.pop("snapshots", None)  # follows from the free memory when it is posted
+    fields.pop("needed_tokens", None)  # follows from requests
     if not placement.mtp:
         fields.pop("mtp", None)  # earlier releases do not know it
     if not placement.draft:

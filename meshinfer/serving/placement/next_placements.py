@@ -22,6 +22,7 @@ from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
+from meshinfer.planning.settling import Settling, settled
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
@@ -58,10 +59,14 @@ class NextPlacements:
         old: Instance | None,
         silent: frozenset[NodeId],
         freed: Sequence[InstanceId] = (),
+        previous: Placement | None = None,
+        *,
+        leaves_room: bool = False,
     ) -> Candidates:
         """Candidates, best first, with the refusals. `silent` nodes are left out, and doubtful ones if possible.
 
-        The memory of `freed` instances counts as free, like that of `instance_id`.
+        The memory of `freed` instances counts as free, like that of `instance_id`. `previous` and `leaves_room` are as in
+        `Settling`.
 
         Raises:
             NoRoom: the model only fits with nodes whose runner failed repeatedly and whose back-off has not ended.
@@ -84,7 +89,7 @@ class NextPlacements:
         # If the old instance works for all other origins, only one that also works for this origin may replace it.
         old_is_usable = old is not None and self._this_node.is_usable(old)
         for among in (sure,) if old_is_usable else (sure, not_backed_off) if doubtful else (topology,):
-            plans, refusals = await self._candidates(ask, card, among, old)
+            plans, refusals = await self._candidates(ask, card, among, old, previous, leaves_room=leaves_room)
             if ask.placement is None:
                 if old is not None:
                     plans = [*await self._repairs(card, instance_id, old.placement, old.reports, among), *plans]
@@ -97,8 +102,11 @@ class NextPlacements:
                 broken = among.blocked | (broken_hops(old.placement, among) if old is not None else frozenset())
                 plans.sort(key=lambda candidate: uses_any(candidate.placement, broken))
             if plans:
-                return plans, refusals
-        if backoffs and not old_is_usable and (await self._candidates(ask, card, topology, old))[0]:
+                needed = max(previous.needed_tokens if previous else 0, ask.workload.first_prompt_tokens)
+                return [
+                    replace(each, placement=replace(each.placement, needed_tokens=needed)) for each in plans
+                ], refusals
+        if backoffs and not old_is_usable and (await self._candidates(ask, card, topology, old, previous))[0]:
             raise self._backed_off(backoffs)
         return [], refusals
 
@@ -151,7 +159,14 @@ class NextPlacements:
         )
 
     async def _candidates(
-        self, ask: Place, card: ModelCard, topology: Topology, old: Instance | None
+        self,
+        ask: Place,
+        card: ModelCard,
+        topology: Topology,
+        old: Instance | None,
+        previous: Placement | None,
+        *,
+        leaves_room: bool = False,
     ) -> tuple[list[Plan], list[Refusal]]:
         if ask.placement is not None:
             chunk = self._this_node.settings.prefill_chunk_tokens
@@ -161,7 +176,9 @@ class NextPlacements:
             return ([verdict], []) if isinstance(verdict, Plan) else ([], [verdict])
         # The planner leaves the old placement only for a clear gain: its nodes have the files, and perhaps the layers.
         running = old if old is not None and satisfies(old.placement, ask) else None
-        preview = await self.preview(topology, card, ask.workload, ask.constraints, running)
+        is_requested = ask.least_pool_tokens > 0 and not ask.replaces and old is None
+        settling = Settling(previous, leaves_room, ask.keeps_order, restores_pool=is_requested)
+        preview = await self.preview(topology, card, ask.workload, ask.constraints, running, settling=settling)
         return list(preview.plans), list(preview.refusals)
 
     async def preview(
@@ -172,6 +189,7 @@ class NextPlacements:
         constraints: Constraints,
         running: Instance | None = None,
         stored: Topology | None = None,
+        settling: Settling | None = None,
     ) -> Preview:
         """All plans and refusals for a model. `topology` must count the memory of `running` as free.
 
@@ -184,7 +202,8 @@ class NextPlacements:
         sizes = recent_sizes(self._this_node.mesh.topology(), card.model_id, workload.first_prompt_tokens)
 
         def plan_on(nodes: Topology) -> Preview:
-            return for_recent_requests(replace(query, topology=nodes), sizes)
+            among = replace(query, topology=nodes)
+            return settled(among, for_recent_requests(among, sizes), settling or Settling())
 
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)

@@ -33,6 +33,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -45,10 +46,12 @@ from meshinfer.planning.downloads import as_if_everywhere, fetches_in
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.repair import uses_any
+from meshinfer.planning.settling import Settling
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
+from meshinfer.serving.placement.last_placements import LastPlacements
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
     Candidates,
@@ -111,6 +114,7 @@ class PlannerService:
         self._planning = Locks[ModelId]()
         """Serialises the placement of each model."""
         self.node_waits = NodeWaits(this_node)
+        self.last_placements = LastPlacements(this_node)
         self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
         """For repairs that this node has placed without an absent node: their epoch, and the instance before the loss."""
         self.missed_deletions: dict[InstanceId, tuple[Instance, bool]] = {}
@@ -136,7 +140,8 @@ class PlannerService:
         the same holds if only some layers are missing.
         """
         card, on_hub = await self._this_node.card_for_plan(model_id)
-        running = self._usable_instance(Place(model_id, workload, constraints, replaces=replaces))
+        ask = Place(model_id, workload, constraints, replaces=replaces)
+        running = self._usable_instance(ask)
         card = await self._with_draft(card, workload.draft, running)
         topology = self._this_node.mesh.topology()
         own = (running,) if running else self.replaceable(model_id) if replaces else ()
@@ -145,7 +150,8 @@ class PlannerService:
         is_in_ollama = is_of_ollama(model_id) and not self._this_node.model_cards.holders(model_id)
         comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
         held = as_if_everywhere(topology, card) if comes_from_hub or is_in_ollama else topology
-        preview = await self._candidates.preview(held, card, workload, constraints, running, topology)
+        settling = Settling(self._previous(ask, own[0] if own else None), leaves_room=True)
+        preview = await self._candidates.preview(held, card, workload, constraints, running, topology, settling)
         puller = on_hub.node_id if on_hub else self._this_node.node_id if is_in_ollama else None
 
         def with_fetches() -> tuple[Plan, ...]:
@@ -207,8 +213,9 @@ class PlannerService:
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
         freed = [each.instance_id for each in (*replaced, *evicted)]
         silent = self._this_node.mesh.doubtful()
+        previous = replaced[0].placement if replaced and ask.keeps_order else None
         try:
-            return bool((await self._candidates.best_first(ask, card, instance_id, None, silent, freed))[0])
+            return bool((await self._candidates.best_first(ask, card, instance_id, None, silent, freed, previous))[0])
         except NoRoom:  # only with nodes in back-off
             return False
 
@@ -304,7 +311,8 @@ class PlannerService:
             to_move = [index for index, seat in enumerate(instance.placement.seats) if seat.node_id not in staying]
             others = with_memory_of(self._this_node.mesh.topology(), instance.instance_id).without(silent | {leaving})
             plans = await self._candidates.repairs(instance.placement, to_move, others, card)
-            preview = await self._candidates.preview(others, card, workload, Constraints.like(instance.placement))
+            constraints, settling = Constraints.like(instance.placement), Settling(instance.placement)
+            preview = await self._candidates.preview(others, card, workload, constraints, settling=settling)
             in_order = sorted([*plans, *preview.plans], key=lambda each: uses_any(each.placement, others.blocked))
             return in_order, preview.refusals
 
@@ -399,7 +407,9 @@ class PlannerService:
         freed = tuple(each.instance_id for each in (first, *others))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
-            return await self._candidates.best_first(ask, card, first.instance_id, None, silent, freed)
+            return await self._candidates.best_first(
+                ask, card, first.instance_id, None, silent, freed, self._previous(ask, first), leaves_room=True
+            )
 
         if others and (await candidates(frozenset()))[0]:
             for instance in others:
@@ -409,13 +419,15 @@ class PlannerService:
 
     async def _plan_and_place(self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None) -> Placed:
         card = await self._card_for(ask, old)
+        # Responses wait for a repair, so it moves no layer for room.
+        best_first = partial(self._candidates.best_first, previous=self._previous(ask, old), leaves_room=old is None)
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
-            found = await self._candidates.best_first(ask, card, instance_id, old, silent)
+            found = await best_first(ask, card, instance_id, old, silent)
             if found[0] or old is None or card.draft is None:
                 return found
             # Without its draft model, the instance serves again, with the same responses.
-            return await self._candidates.best_first(ask, replace(card, draft=None), instance_id, old, silent)
+            return await best_first(ask, replace(card, draft=None), instance_id, old, silent)
 
         fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates, ask.copy_depth)
         before = next(
@@ -427,6 +439,15 @@ class PlannerService:
         if before and satisfies(before.placement, ask):
             self.substitutes[instance_id] = placed.epoch, before
         return placed
+
+    def _previous(self, ask: Place, replaced: Instance | None) -> Placement | None:
+        """The placement whose cut `ask` should keep. None for a further instance."""
+        if replaced is None:
+            return None if self._staying(ask.model_id) else self.last_placements.of(ask.model_id)
+        if not ask.replaces or ask.least_pool_tokens or ask.placement:
+            return replaced.placement
+        # A user's load starts again from the context that it names, and without the options of an earlier one.
+        return None if replaced.placement.is_fixed else replace(replaced.placement, needed_tokens=0)
 
     async def _card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
         """The model's card with the draft model that `ask` names, or else with that of `old`."""

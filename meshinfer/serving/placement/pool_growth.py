@@ -3,9 +3,10 @@
 A larger pool is the instance's next epoch. The origin tries, in this order:
 
     1. the same seats with larger leases: the runners keep their weights and their prefix cache
-    2. a new placement, on any nodes and with other cuts
+    2. the same order of nodes, with the cuts moved as little as memory allows
+    3. a new placement, on any nodes
 
-Each goes through `planning.fallbacks`, evictions included. Only a new placement may lose its draft model or use a last resort.
+Each goes through `planning.fallbacks`, evictions included. The first keeps its draft model, and uses no last resort.
 
 For the encoder, the same steps are tried with the present pool. A smaller pool comes last, once the instance is idle.
 
@@ -21,12 +22,15 @@ from functools import partial, reduce
 
 import trio
 
-from meshinfer.base.errors import BadInput, NoRoom, Refused
+from meshinfer.base.errors import BadInput, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.planning.engines import engines_on, free_for
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
+from meshinfer.planning.room import grown
+from meshinfer.planning.settling import can_shift
+from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
@@ -108,7 +112,8 @@ class PoolGrowth:
             BadInput: the model does not support that many. NoRoom, MemoryInUse: there is no memory for them.
             NotReady: the instance was deleted meanwhile.
         """
-        limit = context_limit((await self._this_node.model_cards.get(model_id)).card)
+        card = (await self._this_node.model_cards.get(model_id)).card
+        limit = context_limit(card)
         if is_needed and tokens > limit:
             raise BadInput(f"the conversation has {tokens} tokens", expected=f"at most {limit}", do="shorten it")
         async with self._growing.hold(model_id):
@@ -118,15 +123,20 @@ class PoolGrowth:
                 return
             old = running[0].placement
             keeps_encoder = images or (old.vision and not is_needed)
-            same_seats, anywhere = _asks(old, max(tokens, old.pool_tokens), limit, avoid, images=keeps_encoder)
+            needed_tokens = tokens if is_needed else 0
+            same_seats, anywhere = _asks(
+                old, max(tokens, old.pool_tokens), limit, avoid, needed_tokens, images=keeps_encoder
+            )
+            same_seats = await self._without_loss(running[0], card, same_seats, is_needed=is_needed)
             try:
                 if is_needed:
+                    in_order = [replace(each, keeps_order=True) for each in anywhere if can_shift(old)]
                     try:
-                        placed = await self._either(same_seats, anywhere)
+                        placed = await self._first_of(same_seats, in_order, anywhere)
                     except NoRoom as error:
                         if tokens >= old.pool_tokens or isinstance(error, MemoryInUse):
                             raise
-                        _, smaller = _asks(old, tokens, limit, avoid, images=True)
+                        _, smaller = _asks(old, tokens, limit, avoid, needed_tokens, images=True)
                         if not await self._eviction.could_fit(smaller):  # waiting would hold back chats in vain
                             raise
                         placed = await self._shrink(running[0], smaller)
@@ -137,27 +147,54 @@ class PoolGrowth:
             except Refused as error:
                 raise NotReady(error) from error
 
+    async def _without_loss(
+        self, instance: Instance, card: ModelCard, asks: list[Place], *, is_needed: bool
+    ) -> list[Place]:
+        """`asks` for the same seats, limited to the largest pool that costs no snapshots, MTP head or vision encoder.
+
+        If that is too small for what `is_needed`, snapshots go first: without its head, llama.cpp has to load again.
+        """
+        node, old = self._this_node, instance.placement
+        with suppress(UnknownModel, PeerLost):
+            card = await node.with_draft(card, old.draft)
+        cards = [
+            each.with_freed(instance.instance_id) for each in node.mesh.topology().nodes if each.node_id in old.node_ids
+        ]
+        if not asks or len(cards) < len(old.node_ids):
+            return asks
+        first, usual = asks[0], min(old.snapshots, USUAL_SNAPSHOTS)
+        for snapshots in range(usual, -1, -1) if is_needed else [usual]:
+            kept = replace(old, snapshots=snapshots, channel=DIRECT)
+            terms = first.workload.pool_tokens, cards, card, node.settings.prefill_chunk_tokens
+            largest: Placement = await node.in_thread(partial(grown, kept, *terms))
+            if largest.pool_tokens >= first.least_pool_tokens:
+                workload = replace(first.workload, context_tokens=largest.context_tokens)
+                smaller = (each for each in asks if each.workload.pool_tokens < largest.pool_tokens)
+                return [replace(first, workload=workload, placement=largest), *smaller]
+        return asks if is_needed else []
+
     async def _shrink(self, instance: Instance, asks: Sequence[Place]) -> Placed:
         """Trade a part of the pool for the encoder. A session that needs the pool would at once take it back."""
         await trio.sleep(NEWS_SECONDS)  # the request for which the pool has just grown opens its session
         await self._eviction.require_idle([instance], instance.placement.model_id)
         return await self._eviction.place_first(asks, True)
 
-    async def _either(self, same_seats: Sequence[Place], anywhere: Sequence[Place]) -> Placed:
-        try:
-            return await self._eviction.place_first(same_seats, True)
-        except NoRoom as first:
+    async def _first_of(self, *ways: Sequence[Place]) -> Placed:
+        errors: list[NoRoom] = []
+        for asks in filter(None, ways):
             try:
-                return await self._eviction.place_first(anywhere, True)
-            except NoRoom as second:
-                raise first if isinstance(first, MemoryInUse) else second from None
+                return await self._eviction.place_first(asks, True)
+            except NoRoom as error:
+                errors.append(error)
+        raise next((each for each in errors if isinstance(each, MemoryInUse)), errors[-1])
 
 
 def _asks(
-    old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId], *, images: bool
+    old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId], needed_tokens: int, *, images: bool
 ) -> tuple[list[Place], list[Place]]:
     """Requests for a larger pool on the same seats, and on any nodes; each list with the largest pool first."""
-    sizes = pool_sizes(Workload(old.context_tokens, old.concurrency, draft=old.draft, images=images), tokens, limit)
+    workload = Workload(old.context_tokens, old.concurrency, draft=old.draft, images=images)
+    sizes = pool_sizes(replace(workload, first_prompt_tokens=needed_tokens), tokens, limit)
     out_of_reach = tuple(sorted(avoid))[:256]
     constraints = Constraints.like(old)
     if old.is_fixed:

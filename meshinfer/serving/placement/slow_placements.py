@@ -25,7 +25,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.engines import MLX_ALONE
 from meshinfer.planning.measured import has_device_speeds, has_speeds
@@ -34,7 +33,7 @@ from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.recent_requests import typical_sizes
 from meshinfer.planning.repair import uses_any
-from meshinfer.planning.restore import cache_move_seconds
+from meshinfer.planning.settling import LEAST_GAIN, Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of
@@ -45,12 +44,10 @@ from meshinfer.serving.this_node import ThisNode
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
-LEAST_GAIN = 1.5
-"""Probes of equal machines differ by a factor of up to 1.3. Raising it prevents moves that would only rebalance layers."""
 LEAST_PIPELINE_GAIN = 1.2
-"""The same for new cuts of a measured pipeline, once its requests are known. A mean prompt understates the overlap of long ones."""
+"""`LEAST_GAIN` for new cuts of a measured pipeline, once its requests are known. A mean prompt understates the overlap of long ones."""
 MOVE_SECONDS = 10.0
-"""Cost of a move besides bringing files and KV caches: loading layers, and the pause. It doubles with each move."""
+"""Cost of a move besides `move_seconds`: starting runners, and the pause. It doubles with each move."""
 CALM_SECONDS = 3600.0
 """Moves that are this old no longer raise the cost of the next one."""
 PLAN_SECONDS = 20.0
@@ -99,7 +96,7 @@ class _Faster:
     plans: Sequence[Plan]
     gain: float
     fetch_seconds: float
-    """For its files and the KV caches of the running sessions."""
+    """For its weights and the KV caches of the running sessions."""
 
 
 class SlowPlacements:
@@ -191,7 +188,8 @@ class SlowPlacements:
         left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
         workload = Workload(placement.context_tokens, placement.concurrency, images=placement.vision)
         constraints = Constraints.like(placement)
-        preview = await self._candidates.preview(topology.without(left_out), card, workload, constraints)
+        among, settling = topology.without(left_out), Settling(placement, leaves_room=True, is_for_speed=True)
+        preview = await self._candidates.preview(among, card, workload, constraints, settling=settling)
         running = predict_placement(placement, topology, card, preview.recent_workload or workload)
         is_recut = preview.recent_workload is not None and _is_measured_pipeline(running)
         stays_whole = is_recut and len(preview.plans[0].placement.stages) == 1
@@ -208,8 +206,7 @@ class SlowPlacements:
         tokens = max((report.cached_tokens for report in instance.reports if report), default=0)
 
         def fetch_seconds(plan: Plan) -> float:
-            files = max((each.seconds for each in fetches(card, plan.placement, topology)), default=0.0)
-            return files + cache_move_seconds(placement, plan.placement, topology, card, tokens)
+            return move_seconds(placement, plan.placement, topology, card, tokens)
 
         # Of nearly equal placements, the one whose nodes have most of the files and caches wins.
         first = clear[0][0].objective_seconds

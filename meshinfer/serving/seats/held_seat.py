@@ -347,7 +347,7 @@ class HeldSeat:
             == replace(theirs, engine=placement.engine_of(theirs))
             and can_link
             and has_draft
-            and (key.seat_index > 0 or self.placement.vision == placement.vision)
+            and (key.seat_index > 0 or self.placement.vision >= placement.vision)  # an encoder may need more files
         )
 
     @property
