@@ -105,13 +105,31 @@ def test_a_tensor_group_computes_what_one_node_does(mesh: LocalMesh, tmp_path: P
     assert logprobs(mesh, model, question(20)) == pytest.approx(alone, abs=0.01)
 
 
-def test_the_pool_grows_for_a_long_prompt(mesh: LocalMesh, tmp_path: Path) -> None:
-    model, pools = add(mesh, language_model(tmp_path / "growing")), list[int]()
-    for tokens in (20, 1500):
-        assert chat(mesh, model, question(tokens))["usage"]["prompt_tokens"] > tokens
-        (instance,) = instances(mesh.url("beta"))
-        pools.append(instance["placement"]["context_tokens"] * instance["placement"]["concurrency"])
-    assert pools[0] < 1500 < pools[1]
+def pool_after(mesh: LocalMesh, model: str, tokens: int) -> int:
+    assert chat(mesh, model, question(tokens))["usage"]["prompt_tokens"] > tokens
+    (instance,) = instances(mesh.url("beta"))
+    return instance["placement"]["context_tokens"] * instance["placement"]["concurrency"]
+
+
+def test_the_pool_grows_for_a_long_prompt_and_is_remembered(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "growing"))
+    assert pool_after(mesh, model, 20) < 1500 < pool_after(mesh, model, 1500)
+    mesh.free()
+    assert pool_after(mesh, model, 20) > 1500
+
+
+@pytest.mark.parametrize("engine", ["mlx", "llama"])
+def test_a_split_model_grows_in_the_same_runners(mesh: LocalMesh, tmp_path: Path, engine: str) -> None:
+    file = write_predicting_gguf(tmp_path / "gguf", "llama") / "model.gguf"
+    model = add(mesh, file.rename(tmp_path / f"growing-{engine}.gguf"))
+    mesh.place("alpha", 1, 64, LAYERS, model_id=model, engine=engine)
+
+    def runners() -> list[int]:
+        return [each["pid"] for name in LAYERS for each in mesh.runners(name)]
+
+    before = runners()
+    assert pool_after(mesh, model, 150) > 150
+    assert runners() == before
 
 
 def test_prompt_lookup_and_a_draft_model_change_no_token(mesh: LocalMesh, tmp_path: Path) -> None:
