@@ -1,13 +1,9 @@
-"""Serves one request: the loop around its attempts, and what one attempt does.
+"""Serves one request in attempts. The methods follow the steps of an attempt.
 
-    ask for a ready instance ── error ──▶ `Attempts` decides: end, or pause and begin again
-      │ instance                    ▲
-      ▼                             │
-    grow its KV cache pool, add its vision encoder ◀── pool is full ───┐
-      ▼                                                                │
-    let idle nodes share the prefill of a long prompt                  │
-      ▼                                                                │
-    open a session there, with the log as its prompt, and pass its tokens on ── last token ──▶ done
+    1. choose an instance    have one placed if need be; grow its KV cache pool, add its vision encoder
+    2. prepare its cache     wait for a common prefix, for blocks from other nodes, and for a shared prefill
+    3. stream                open a session with the log as its prompt, and pass its tokens on
+    4. recover               after an error in any step, `Attempts` decides: end, or pause and begin again
 
 The log of a response has its prompt with its images, the generated ids and the seed: enough to continue on any nodes. Sampling depends
 only on the logits and on (seed, index), so the response continues as it would have. Tokens carry their index: a repeated
@@ -21,8 +17,8 @@ import math
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
-from typing import Literal
 
 import trio
 
@@ -37,10 +33,10 @@ from meshinfer.serving.placement.instance_choice import Begun, WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.request_routing import RequestRouting, RoutedRequest
 from meshinfer.serving.prefill.sharing import PrefillSharing, SharedPrefill
-from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, FreePlaceElsewhere
+from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, FreePlaceElsewhere, Pause
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
-from meshinfer.serving.this_node import ThisNode
+from meshinfer.serving.this_node import ThisNode, Watch
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
@@ -55,6 +51,19 @@ MOVE_SECONDS = 2.0
 """How long a request waits in a queue before it polls other instances for a free slot, and between polls.
 Nodes announce their number of sessions every 2 s."""
 _ASK_AGAIN = "try again: the model will be placed on the remaining nodes"
+
+
+class AttemptOutcome(Enum):
+    """How an attempt ends without an error. The first two end the response; after the others, the next attempt follows at once."""
+
+    STOP = auto()
+    LENGTH = auto()
+    POOL_FULL = auto()
+    """The response has filled the KV cache pool before its own limit."""
+    EPOCH_REPLACED = auto()
+    """The instance changed while the request waited for a common prefix. Its pool may have grown."""
+    HELPERS_IDLE = auto()
+    """Idle nodes can share the rest of the prefill."""
 
 
 @dataclass
@@ -75,7 +84,7 @@ class Answering:
 
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
-        self._waits_for = ""
+        self._waits_for = self._logged = ""
         self._routed = RoutedRequest(self.request, 1)
         self._cache_rules = self.this_node.own_card().cache_rules
         self._prefill = self.sharing and SharedPrefill(self.sharing, self.request, self._stores_cache)
@@ -103,101 +112,42 @@ class Answering:
                 await watch.changed()
 
     async def _attempt_until_done(self, wait_for: Callable[[Collection[ModelId]], None]) -> None:
-        attempts, mesh = self.attempts, self.this_node.mesh
-        watch = mesh.changes()
-        avoid, logged = frozenset[NodeId](), ""
+        watch, avoid = self.this_node.mesh.changes(), frozenset[NodeId]()
         while True:
             instance = None
             try:
-                instance = await self._instance_with_room(avoid)
+                instance = await self._with_room(await self._choose_instance(avoid), avoid)
                 wait_for(())
-                with self.planner.choice.used(instance, attempts.wanted_tokens):
-                    if await self._run_on(instance):
-                        return
-                continue
+                with self.planner.choice.used(instance, self.attempts.wanted_tokens):
+                    outcome = await self._run_on(instance)
+                    if outcome in (AttemptOutcome.STOP, AttemptOutcome.LENGTH):
+                        return await self._finish(outcome, instance)
             except MeshinferError as error:
-                self._routed.node_ids = ()  # no request may wait for this one's prefix now
-                if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
-                    wait_for(error.models if isinstance(error, MemoryInUse) else ())
-                    self.progressed()
                 try:
-                    pause = attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+                    pause = self._failed(error, instance, wait_for)
                 except NoRoom:
-                    if not await self._end_at_pool_end():
-                        raise
-                    return
-                self._waits_for = pause.waits_for if pause else ""
-                # The advice in the full text is for clients.
-                what = f"waiting for {self._waits_for}" if self._waits_for else error.what
-            if pause is None:
-                continue
-            if what != logged:
-                text = "request %s was interrupted after %d tokens and will continue: %s"
-                log.info(text, self.request.session_id, len(attempts.log.emitted), what)
-                logged = what
-            if pause.phase != "repairing" or instance is None:
-                self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for))
-            elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
-                self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
-            await trio.sleep(pause.seconds)
-            with trio.move_on_after(pause.news_seconds):
-                await watch.changed()
-            avoid = mesh.out_of_reach()
-            # One failed dial does not justify moving an instance that others use.
-            if instance and attempts.failures > 1:
-                avoid |= self.this_node.blocked_ends(instance.placement)
+                    if full := self._instance_with_full_pool():  # it cannot grow: end as at the end of the context
+                        return await self._finish(AttemptOutcome.LENGTH, full)
+                    raise
+                if pause is not None:
+                    await self._pause(pause, instance, watch)
+                    avoid = self._nodes_to_avoid(instance)
 
-    def _is_resized(self, instance: Instance) -> bool:
-        """Whether a larger pool or a vision encoder has replaced the instance's epoch, and no node was lost."""
-        current, old = self.this_node.instance(instance.instance_id), instance.placement
-        has_grown = current is not None and not old.serves(
-            current.placement.pool_tokens, images=current.placement.vision
-        )
-        return has_grown and self.this_node.is_reached(instance.placement)
+    async def _run_on(self, instance: Instance) -> AttemptOutcome:
+        """Run the rest of the request on `instance`.
 
-    async def _end_at_pool_end(self) -> bool:
-        """End a response whose pool is full and cannot grow, as at the end of its context. False for other responses."""
-        last = self.attempts.log.instance
-        if last is None or not self.attempts.is_at_pool_end:
-            return False
-        if not any(map(self.this_node.is_usable, self.this_node.instances_of(self.request.model_id))):
-            return False
-        await self.events.send(Finished("length", last.placement.node_ids))
-        return True
+        Raises:
+            PeerLost: the instance broke; the tokens that came until then are in the log.
+            FreePlaceElsewhere: the request has waited here, and need not wait at another instance.
+        """
+        self.attempts.log.continue_on(instance.placement)
+        outcome = await self._prepare_cache(instance)
+        self.attempts.log.instance = instance  # only now: blocks come from the previous one
+        return outcome or await self._stream(instance)
 
-    async def _instance_with_room(self, avoid: frozenset[NodeId]) -> Instance:
-        """A ready instance whose pool holds the request's tokens, and with a vision encoder if it has images."""
-        instance, needed = await self._ready_instance(avoid), self.attempts.least_tokens
-        model_id, images = self.request.model_id, self.request.workload.images
-        is_needed = not instance.placement.serves(needed, images=images)
-        wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
-        if instance.placement.serves(wanted, images=images) or (not is_needed and self.planner.is_extra(instance)):
-            return instance
-        async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
-            await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
-        instance = await self._ready_instance(avoid, grown=instance)
-        if instance.placement.pool_tokens < needed:
-            raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
-        if images and not instance.placement.vision:
-            raise PeerLost(f"{model_id} was placed again meanwhile, without its vision encoder")
-        return instance
-
-    async def _ready_instance(self, avoid: frozenset[NodeId], grown: Instance | None = None) -> Instance:
-        """An instance on which the request can continue, perhaps after its pool has grown. It prefers one that has `grown`."""
-        request, attempts, digest = self.request, self.attempts, self.attempts.log.model_digest
-        begun = Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None
-        if grown and not begun:
-            begun = Begun(grown.placement.model_digest, attempts.least_tokens, grown)
-        warm = self.warm_instances.find(request.model_id, request.prompt_ids, request.cache_salt)
-        instance = await self.planner.ready_instance(
-            request.model_id, request.workload, self._waiting, avoid, attempts.least_tokens, begun, warm
-        )
-        if self.routing is None or not request.prompt_ids:
-            return instance
-        if begun is None:
-            return await self.routing.route(self._routed, instance, attempts.least_tokens, avoid, self._waiting)
-        self.routing.assign(self._routed, instance)  # a response that has begun stays with its KV cache
-        return instance
+    async def _finish(self, outcome: AttemptOutcome, instance: Instance) -> None:
+        reason = "stop" if outcome is AttemptOutcome.STOP else "length"
+        await self.events.send(Finished(reason, instance.placement.node_ids))
 
     def _waiting(self, sign: Waiting) -> None:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
@@ -209,34 +159,116 @@ class Answering:
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
-    async def _run_on(self, instance: Instance) -> bool:
-        """Run the rest of the request on `instance`. Returns False if its pool is full or has grown, or if idle nodes can share its prefill.
+    # --- 1. choose an instance --------------------------------------------------------------------
 
-        Raises:
-            PeerLost: the instance broke; the tokens that came until then are in the log.
-            FreePlaceElsewhere: the request has waited here, and need not wait at another instance.
-        """
-        request, attempts = self.request, self.attempts
-        token_log, emitted = attempts.log, len(attempts.log.emitted)
-        tokens = min(attempts.tokens, instance.placement.pool_tokens)
-        token_log.continue_on(instance.placement)
+    async def _choose_instance(self, avoid: frozenset[NodeId]) -> Instance:
+        """A new request goes where it ends soonest. A response that has begun stays with its KV cache."""
+        if begun := self._begun():
+            return await self._follow(begun, avoid)
+        usual = await self._ready_instance(avoid)
+        if self.routing and self.request.prompt_ids:
+            return await self.routing.route(self._routed, usual, self.attempts.least_tokens, avoid, self._waiting)
+        return usual
+
+    async def _with_room(self, instance: Instance, avoid: frozenset[NodeId]) -> Instance:
+        """`instance`, or its next epoch if the request needs a larger pool or a vision encoder."""
+        needed = self.attempts.least_tokens
+        model_id, images = self.request.model_id, self.request.workload.images
+        is_needed = not instance.placement.serves(needed, images=images)
+        wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
+        if instance.placement.serves(wanted, images=images) or (not is_needed and self.planner.is_extra(instance)):
+            return instance
+        async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
+            await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
+        instance = await self._follow(self._begun() or Begun(instance.placement.model_digest, needed, instance), avoid)
+        if instance.placement.pool_tokens < needed:
+            raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
+        if images and not instance.placement.vision:
+            raise PeerLost(f"{model_id} was placed again meanwhile, without its vision encoder")
+        return instance
+
+    def _begun(self) -> Begun | None:
+        digest = self.attempts.log.model_digest
+        return Begun(digest, self.attempts.least_tokens, self.attempts.log.instance) if digest else None
+
+    async def _follow(self, begun: Begun, avoid: frozenset[NodeId]) -> Instance:
+        """The present epoch of an instance that was chosen before, or its substitute."""
+        instance = await self._ready_instance(avoid, begun)
+        if self.routing and self.request.prompt_ids:
+            self.routing.assign(self._routed, instance)
+        return instance
+
+    async def _ready_instance(self, avoid: frozenset[NodeId], begun: Begun | None = None) -> Instance:
+        request = self.request
+        warm = self.warm_instances.find(request.model_id, request.prompt_ids, request.cache_salt)
+        return await self.planner.ready_instance(
+            request.model_id, request.workload, self._waiting, avoid, self.attempts.least_tokens, begun, warm
+        )
+
+    # --- 2. prepare its cache ---------------------------------------------------------------------
+
+    async def _prepare_cache(self, instance: Instance) -> AttemptOutcome | None:
+        """Let others compute or send what the session would have to prefill. Returns None if the attempt goes on."""
+        request, emitted = self.request, self.attempts.log.emitted
         if self.routing and not emitted:
             await self.routing.await_common_prefix(self._routed, instance, self._waiting)
-            if self.this_node.instance(instance.instance_id, instance.epoch) is None:  # its pool may have grown
-                token_log.instance = instance
-                return False
+            if self.this_node.instance(instance.instance_id, instance.epoch) is None:
+                return AttemptOutcome.EPOCH_REPLACED
         await self._await_blocks(instance)
         if self._prefill and not emitted:
-            cached_tokens = self.warm_instances.cached_tokens(
-                request.model_id, request.prompt_ids, salt=request.cache_salt
+            cached = self.warm_instances.cached_tokens(request.model_id, request.prompt_ids, salt=request.cache_salt)
+            await self._prefill.run(instance, cached, self._prefilled)
+        return None
+
+    async def _await_blocks(self, instance: Instance) -> None:
+        """Wait while its seats fetch this conversation's KV cache from other nodes, if that is faster than computing it."""
+        request, token_log = self.request, self.attempts.log
+        if self.waits is not None and request.shares_caches and request.stores_cache:
+            waiting = partial(self._waiting, Waiting("repairing" if self.attempts.is_interrupted else "prefill", 0.0))
+            cached = partial(
+                self.warm_instances.cached_tokens, request.model_id, request.prompt_ids, salt=request.cache_salt
             )
-            await self._prefill.run(instance, cached_tokens, self._prefilled)
-        token_log.instance = instance
+            # `cached` counts in the smaller blocks of `instance_choice`; nodes exchange only whole blocks of the disk.
+            has_moved = cached() >= cached(instance.instance_id) + BLOCK_TOKENS
+            token_ids = (*request.prompt_ids, *token_log.emitted)
+            await self.waits.for_session(
+                instance, token_ids, token_log.instance, waiting, has_moved=has_moved, salt=request.cache_salt
+            )
+
+    def _prefilled(self, position: int) -> None:
+        self._routed.position = position
+        self._waiting(Waiting("prefill", position / len(self.request.prompt_ids)))
+
+    # --- 3. stream --------------------------------------------------------------------------------
+
+    async def _stream(self, instance: Instance) -> AttemptOutcome:
+        request, attempts = self.request, self.attempts
+        tokens = min(attempts.tokens, instance.placement.pool_tokens)
         channels = await self.channels.get(instance)
+        attempts.is_at_pool_end, outcome = False, None
+        try:
+            records = channels.open(self._session(instance, tokens), request.grammar, request.image_files)
+            attempts.has_begun = True
+            if attempts.is_interrupted:
+                text = "request %s: its session is reopened in epoch %d of the instance"
+                log.info(text, request.session_id, instance.epoch)
+            outcome = await self._relay(records, channels)
+        finally:
+            channels.end(request.session_id, cancel=outcome not in (AttemptOutcome.STOP, AttemptOutcome.LENGTH))
+            self._remember_prefix(instance)
+        if outcome is AttemptOutcome.LENGTH and tokens < attempts.tokens:
+            attempts.filled_pool()
+            return AttemptOutcome.POOL_FULL
+        return outcome
+
+    def _session(self, instance: Instance, tokens: int) -> OpenSession:
+        """The session that continues the response up to a context of `tokens`."""
+        request, attempts = self.request, self.attempts
+        token_log, emitted = attempts.log, len(attempts.log.emitted)
         cards = self.this_node.mesh.topology().by_id
         # A runner of an earlier release would ignore the salt.
         has_own_cache = all(node in cards and cards[node].salts_cache for node in instance.placement.node_ids)
-        session = OpenSession(
+        return OpenSession(
             session_id=request.session_id,
             instance_id=instance.instance_id,
             epoch=instance.epoch,
@@ -255,50 +287,6 @@ class Answering:
             images=request.images,
             cache_salt=request.cache_salt,
         )
-        attempts.is_at_pool_end = ended = False
-        try:
-            records = channels.open(session, request.grammar, request.image_files)
-            attempts.has_begun = True
-            if attempts.is_interrupted:
-                text = "request %s: its session is reopened in epoch %d of the instance"
-                log.info(text, request.session_id, instance.epoch)
-            reason = await self._relay(records, channels)
-            ended = reason is not None
-        finally:
-            channels.end(request.session_id, cancel=not ended)
-            self._remember_prefix(instance)
-        if reason is None:
-            return False
-        if reason == "length" and tokens < attempts.tokens:
-            attempts.filled_pool()
-            return False
-        await self.events.send(Finished(reason, instance.placement.node_ids))
-        return True
-
-    def _prefilled(self, position: int) -> None:
-        self._routed.position = position
-        self._waiting(Waiting("prefill", position / len(self.request.prompt_ids)))
-
-    def _remember_prefix(self, instance: Instance) -> None:
-        if self.request.shares_caches:
-            token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
-            self.warm_instances.remember(
-                self.request.model_id, token_ids, instance.instance_id, self.request.cache_salt
-            )
-
-    async def _await_blocks(self, instance: Instance) -> None:
-        """Wait while its seats fetch this conversation's KV cache from other nodes, if that is faster than computing it."""
-        request, token_log = self.request, self.attempts.log
-        if self.waits is not None and request.shares_caches and request.stores_cache:
-            waiting = partial(self._waiting, Waiting("repairing" if self.attempts.is_interrupted else "prefill", 0.0))
-            cached = partial(
-                self.warm_instances.cached_tokens, request.model_id, request.prompt_ids, salt=request.cache_salt
-            )
-            has_moved = cached() >= cached(instance.instance_id) + BLOCK_TOKENS
-            token_ids = (*request.prompt_ids, *token_log.emitted)
-            await self.waits.for_session(
-                instance, token_ids, token_log.instance, waiting, has_moved=has_moved, salt=request.cache_salt
-            )
 
     def _stores_cache(self) -> bool:
         """Whether the client and this node allow the KV cache on disks. A failover must not undo a clear."""
@@ -308,13 +296,9 @@ class Answering:
 
     async def _relay(
         self, records: trio.MemoryReceiveChannel[ReceivedRecord], channels: InstanceChannels
-    ) -> Literal["stop", "length"] | None:
-        """Pass tokens on until the response ends; returns why it ended. None if a shared prefill should take over."""
+    ) -> AttemptOutcome:
+        """Pass tokens on until the session ends, or until a shared prefill should take over."""
         emitted = self.attempts.log.emitted
-        nodes = channels.instance.placement.node_ids
-        # This node communicates with the first and the last stage; it need not reach the stages between them.
-        leads = channels.instance.placement.leads
-        ends = {leads[0].node_id, leads[-1].node_id}
         timeout = SILENCE_SECONDS
         poll_at = trio.current_time() + MOVE_SECONDS
         """When to check whether another instance has a free slot; infinite once this one has admitted the request."""
@@ -327,13 +311,13 @@ class Answering:
                     break
             if received is not None:
                 self.progressed()
-                if reason := await self._take(*received):
-                    return reason
+                if outcome := await self._take(*received):
+                    return outcome
                 timeout, record = SILENCE_SECONDS, received[1]
                 if not (isinstance(record, Prefilled) and record.waiting):
                     poll_at = math.inf
                     if await self._is_help_due(channels.instance, record):
-                        return None
+                        return AttemptOutcome.HELPERS_IDLE
                     continue
             else:
                 timeout = SILENCE_POLL_SECONDS
@@ -341,14 +325,8 @@ class Answering:
                 poll_at += MOVE_SECONDS
                 if await self._is_faster_elsewhere(channels.instance):
                     raise FreePlaceElsewhere("another instance has a free slot")
-            if received is not None:
-                continue
-            # A stopped machine keeps its sockets open. A silent session alone proves nothing: another one's long prompt
-            # may be in front of it.
-            if silent := self.this_node.mesh.doubtful().intersection(nodes):
-                raise PeerLost(f"node {self.this_node.called(min(silent))} does not answer any more")
-            if silent := self.this_node.mesh.out_of_reach() & ends:
-                raise PeerLost(f"node {self.this_node.called(min(silent))} answers others, but not this node")
+            if received is None:
+                self._check_nodes_answer(channels.instance)
         if channels.lost_node is not None:
             self.this_node.mesh.blame(channels.lost_node)
         raise PeerLost(
@@ -356,20 +334,8 @@ class Answering:
             do=_ASK_AGAIN,
         )
 
-    async def _is_faster_elsewhere(self, instance: Instance) -> bool:
-        if not self.planner.choice.has_place_elsewhere(instance, images=self.request.workload.images):
-            return False
-        return not self.routing or await self.routing.is_faster_elsewhere(
-            self._routed, instance, self.attempts.least_tokens
-        )
-
-    async def _is_help_due(self, instance: Instance, record: SessionRecord) -> bool:
-        if self._prefill is None or not isinstance(record, Prefilled) or self.attempts.log.emitted:
-            return False
-        return record.tokens > 0 and await self._prefill.is_due(instance, record.tokens)
-
-    async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
-        """Handle one record that `node` sent. Returns why the response ends with it, or ''."""
+    async def _take(self, node: NodeId, record: SessionRecord) -> AttemptOutcome | None:
+        """Handle one record that `node` sent. Returns None unless the session ends with it."""
         match record:
             case Prefilled(waiting=True):
                 self.events.send_nowait(Waiting("queued", 0.0))
@@ -391,10 +357,10 @@ class Answering:
             case Token():
                 if self.attempts.log.accept(record):
                     await self._pass_on(record)
-                    return record.finish
+                    return {"stop": AttemptOutcome.STOP, "length": AttemptOutcome.LENGTH}.get(record.finish)
             case _:
                 pass  # a reply to another kind of request
-        return ""
+        return None
 
     async def _pass_on(self, token: Token) -> None:
         instance = self.attempts.log.instance
@@ -406,3 +372,82 @@ class Answering:
         helpers = self._prefill.helper_ids if self._prefill else ()
         nodes, logprobs = instance.placement.node_ids if instance else (), (token.logprob, token.top_logprobs)
         await self.events.send(Generated(token.index, token.token_id, *logprobs, cached, nodes, token.drafts, helpers))
+
+    def _remember_prefix(self, instance: Instance) -> None:
+        if self.request.shares_caches:
+            token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
+            self.warm_instances.remember(
+                self.request.model_id, token_ids, instance.instance_id, self.request.cache_salt
+            )
+
+    async def _is_help_due(self, instance: Instance, record: SessionRecord) -> bool:
+        if self._prefill is None or not isinstance(record, Prefilled) or self.attempts.log.emitted:
+            return False
+        return record.tokens > 0 and await self._prefill.is_due(instance, record.tokens)
+
+    async def _is_faster_elsewhere(self, instance: Instance) -> bool:
+        if not self.planner.choice.has_place_elsewhere(instance, images=self.request.workload.images):
+            return False
+        return not self.routing or await self.routing.is_faster_elsewhere(
+            self._routed, instance, self.attempts.least_tokens
+        )
+
+    def _check_nodes_answer(self, instance: Instance) -> None:
+        """Raises PeerLost if a node of a silent session answers no pings: a stopped machine keeps its sockets open.
+
+        The silence alone proves nothing, because another session's long prompt may be in front of it.
+        """
+        mesh, leads = self.this_node.mesh, instance.placement.leads
+        if silent := mesh.doubtful().intersection(instance.placement.node_ids):
+            raise PeerLost(f"node {self.this_node.called(min(silent))} does not answer any more")
+        # This node communicates with the first and the last stage; it need not reach the stages between them.
+        if silent := mesh.out_of_reach() & {leads[0].node_id, leads[-1].node_id}:
+            raise PeerLost(f"node {self.this_node.called(min(silent))} answers others, but not this node")
+
+    # --- 4. recover -------------------------------------------------------------------------------
+
+    def _failed(
+        self, error: MeshinferError, instance: Instance | None, wait_for: Callable[[Collection[ModelId]], None]
+    ) -> Pause | None:
+        """Record a failed attempt. Returns and raises as `Attempts.failed` does."""
+        self._routed.node_ids = ()  # no request may wait for this one's prefix now
+        if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
+            wait_for(error.models if isinstance(error, MemoryInUse) else ())
+            self.progressed()
+        pause = self.attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+        self._waits_for = pause.waits_for if pause else ""
+        what = f"waiting for {self._waits_for}" if self._waits_for else error.what  # without the advice for clients
+        if pause is not None and what != self._logged:
+            text = "request %s was interrupted after %d tokens and will continue: %s"
+            log.info(text, self.request.session_id, len(self.attempts.log.emitted), what)
+            self._logged = what
+        return pause
+
+    def _instance_with_full_pool(self) -> Instance | None:
+        """The instance whose pool the response has filled, if the model still runs."""
+        is_running = any(map(self.this_node.is_usable, self.this_node.instances_of(self.request.model_id)))
+        return self.attempts.log.instance if self.attempts.is_at_pool_end and is_running else None
+
+    async def _pause(self, pause: Pause, instance: Instance | None, watch: Watch) -> None:
+        if pause.phase != "repairing" or instance is None:
+            self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for))
+        elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
+            self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
+        await trio.sleep(pause.seconds)
+        with trio.move_on_after(pause.news_seconds):
+            await watch.changed()
+
+    def _is_resized(self, instance: Instance) -> bool:
+        """Whether a larger pool or a vision encoder has replaced the instance's epoch, and no node was lost."""
+        current, old = self.this_node.instance(instance.instance_id), instance.placement
+        has_grown = current is not None and not old.serves(
+            current.placement.pool_tokens, images=current.placement.vision
+        )
+        return has_grown and self.this_node.is_reached(instance.placement)
+
+    def _nodes_to_avoid(self, failed: Instance | None) -> frozenset[NodeId]:
+        avoid = self.this_node.mesh.out_of_reach()
+        # One failed dial does not justify moving an instance that others use.
+        if failed and self.attempts.failures > 1:
+            avoid |= self.this_node.blocked_ends(failed.placement)
+        return avoid

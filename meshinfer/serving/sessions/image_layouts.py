@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
 
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.sessions.answering import Answering
+from meshinfer.serving.sessions.answering import Answering, AttemptOutcome
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import ModelInfo
 from meshinfer.wire.records import AskLayout, LayoutReply, SessionRecord
-from meshinfer.wire.requests import Finished
 
 MOST_TOKENS = 2**19
 """In all cached layouts: some 20 MB, and over a hundred sizes of the largest images."""
@@ -64,7 +62,7 @@ class LayoutQuery(Answering):
     version: str
     _reply: ImageLayout | None = None
 
-    async def _run_on(self, instance: Instance) -> bool:
+    async def _run_on(self, instance: Instance) -> AttemptOutcome:
         channels = await self.channels.get(instance)
         # One at a time: each may take half a second, and the first stage runs other sessions' steps in between.
         for size in self.sizes:
@@ -78,11 +76,10 @@ class LayoutQuery(Answering):
                 assert self._reply is not None
                 self.found[size] = self._reply
                 self.cache.add(self.version, size, self._reply)
-        await self.events.send(Finished("stop", instance.placement.node_ids))
-        return True
+        return AttemptOutcome.STOP
 
-    async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
+    async def _take(self, node: NodeId, record: SessionRecord) -> AttemptOutcome | None:
         if not isinstance(record, LayoutReply):
             return await super()._take(node, record)
         self._reply = record.layout
-        return "stop"
+        return AttemptOutcome.STOP

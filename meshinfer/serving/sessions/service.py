@@ -49,7 +49,7 @@ CANCEL_SECONDS = 2.0
 READY_SECONDS = 1.0
 """How long a trivial task may take; longer means that the event loop is blocked."""
 EMBEDDINGS_PER_REQUEST = 16
-"""So many requests for embeddings may be in flight for each of `request_queue_limit`. Some clients send one for each chunk of a
+"""This many requests for embeddings may be in flight for each of `request_queue_limit`. Some clients send one for each chunk of a
 document, all at once."""
 _ASK_ANOTHER_NODE = "try again at another node"
 
