@@ -18,7 +18,9 @@ from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_gr
 from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, RunningAnswer, ask
 
-LAST_RELEASE = "3ad14132e91730f4fa6f93c245f915c756131dba"
+LAST_RELEASE = "34e4f2caaddfa231c028296fe1e11a51589ea35b"
+WITHOUT_ROSTER = "3ad14132e91730f4fa6f93c245f915c756131dba"
+"""The last release that cannot follow a change of the mesh key."""
 ROOT = Path(__file__).parents[2]
 BUNDLED = ("meshinfer/_vendor", "meshinfer/api/web/vendor")
 """Git lacks these libraries, so the release gets today's."""
@@ -30,31 +32,32 @@ def git(*arguments: str) -> bytes:
     return subprocess.check_output(["git", *arguments], cwd=ROOT, env=environment, timeout=120)
 
 
-def archive_of_release() -> bytes:
+def archive_of_release(commit: str) -> bytes:
     """Its package as a zip file, made once per machine. A shallow clone fetches the commit."""
-    cached = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / f"{LAST_RELEASE}.zip"
+    cached = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / f"{commit}.zip"
     if not cached.exists():
         try:
             if git("rev-parse", "--is-shallow-repository").strip() == b"true":
-                git("fetch", "--quiet", "--depth=1", "origin", LAST_RELEASE)
-            archive = git("archive", "--format=zip", LAST_RELEASE, "meshinfer")
+                git("fetch", "--quiet", "--depth=1", "origin", commit)
+            archive = git("archive", "--format=zip", commit, "meshinfer")
         except (OSError, subprocess.SubprocessError) as error:
-            pytest.skip(f"it needs a clone with the last release: {error}")
+            pytest.skip(f"it needs a clone with that release: {error}")
         cached.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(cached, archive)
     return cached.read_bytes()
 
 
 class OneOldNode(OneMachine):
-    """n1 runs the last release, and has to fetch its layers."""
+    """n1 runs a release, and has to fetch its layers."""
 
+    release = LAST_RELEASE
     join_code = ""
     """For n1, in place of the group's."""
 
     def _furnish(self, name: str) -> None:
         if name == "n1":
             (self.directory / name / "models").mkdir()
-            with zipfile.ZipFile(io.BytesIO(archive_of_release())) as archive:
+            with zipfile.ZipFile(io.BytesIO(archive_of_release(self.release))) as archive:
                 archive.extractall(self.directory / "release")
             for path in BUNDLED:
                 shutil.copytree(ROOT / path, self.directory / "release" / path)
@@ -73,8 +76,12 @@ def stages(group: AgentGroup[OneOldNode]) -> list[str]:
 @pytest.mark.ci
 @pytest.mark.posix("it starts the old node with env")
 @pytest.mark.timeout(600)
-def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(model_store: Path) -> None:
+@pytest.mark.parametrize("release", [LAST_RELEASE, pytest.param(WITHOUT_ROSTER, marks=pytest.mark.slow)])
+def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
+    model_store: Path, release: str
+) -> None:
     with agent_group(OneOldNode, model_store, 0) as group:
+        group.machines.release = release
         group.options = ()  # the release lacks newer settings
         new, old = group.start("n0"), group.start("n1")
         group.wait_settled()
@@ -97,6 +104,7 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
 @pytest.mark.posix("it starts the old node with env")
 def test_the_old_version_is_named_before_a_removal_and_joins_with_the_new_code(model_store: Path) -> None:
     with agent_group(OneOldNode, model_store, 0) as group:
+        group.machines.release = WITHOUT_ROSTER
         group.options = ("--set", "spare_runner=false")
         new, _, _ = map(group.start, ("n0", "n1", "n2"))
         group.wait_settled()
@@ -107,4 +115,18 @@ def test_the_old_version_is_named_before_a_removal_and_joins_with_the_new_code(m
         group.kill("n1")
         group.machines.join_code = HTTP.post(f"{new.url}/invitation").json()["join_code"]
         group.start("n1")
+        group.wait_settled()
+
+
+@pytest.mark.ci
+@pytest.mark.posix("it starts the old node with env")
+def test_the_last_release_follows_a_removal(model_store: Path) -> None:
+    with agent_group(OneOldNode, model_store, 0) as group:
+        group.options = ("--set", "spare_runner=false")
+        new, old, _ = map(group.start, ("n0", "n1", "n2"))
+        group.wait_settled()
+        group.kill("n2")
+        assert HTTP.delete(f"{new.url}/members/n2").json()["need_code"] == []
+        wait_for("n1 has the new roster", SETTLE_SECONDS, lambda: len(get(old, "/members")["members"]) == 2)
+        assert len({HTTP.post(f"{each.url}/invitation").json()["join_code"] for each in (new, old)}) == 1
         group.wait_settled()
