@@ -10,6 +10,9 @@
 | the first stage asks for it (`pipeline.rolling_snapshots`) | a block with the state, in the session's series |
 | a session ends, is preempted or interrupted | its last block, with the state if the model has one |
 
+The first stage may skip a state that is not worth its size. The latest session's main states are then written after
+`REST_SECONDS` without requests, or when the epoch ends.
+
 No step waits for the disk. A block that finds the queue full, or that the store refuses, is copied later from memory: one more
 with each step, and all when the runner is idle. Only a rolling snapshot is lost then.
 
@@ -22,7 +25,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +33,7 @@ from meshinfer.base.errors import OutOfMemory
 from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.rolling_snapshots import saved_position
+from meshinfer.pipeline.snapshots import LASTING_SNAPSHOTS
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import SequenceCache
@@ -43,6 +47,8 @@ RETRY_TOKENS = 2 * BLOCK_TOKENS
 """After a refusal, a running session tries again so many tokens later."""
 RETRY_SECONDS = (10.0, 60.0, 600.0)
 """The pauses after the refusals of an ended session. A chain that is larger than the store is refused every time."""
+REST_SECONDS = 120.0
+"""Longer than most tool calls of a coding agent, whose next turn outdates the skipped states."""
 _MOST_ENDED = 64
 """Ended sessions that are not stored yet. Each holds a list of its tokens."""
 _TEMPLATE_TAIL_TOKENS = 8
@@ -67,6 +73,8 @@ class _Progress:
     """The positions of its latest step's draft tokens."""
     states: list[BlockName] = field(default_factory=list[BlockName])
     """The blocks with a state that it has queued."""
+    planned: set[int] = field(default_factory=set[int])
+    """The positions of its planned snapshots that were not skipped."""
     is_refused: bool = False
     """Set by the queue's thread."""
     retry_at: float = 0.0
@@ -96,6 +104,8 @@ class BlockWriter:
         self._running: dict[int, _Progress] = {}
         self._ended: deque[_Progress] = deque(maxlen=_MOST_ENDED)
         """Until all their blocks are stored."""
+        self._postponed: _Progress | None = None
+        """The latest ended session, with its skipped states as `ends`."""
 
     @property
     def is_writing(self) -> bool:
@@ -104,12 +114,12 @@ class BlockWriter:
     @property
     def has_ended(self) -> bool:
         """Whether some ended session may not be stored yet."""
-        return bool(self._ended)
+        return bool(self._ended or self._postponed)
 
     @property
     def has_work(self) -> bool:
         """Whether something could be lost if the process ended now. Any thread may ask."""
-        return bool(self._running or self._ended) or self.is_writing
+        return bool(self._running) or self.has_ended or self.is_writing
 
     # --- running sessions -----------------------------------------------------------------------
 
@@ -159,12 +169,14 @@ class BlockWriter:
         progress, length = self._progress_of(number, trace), len(trace.tokens)
         progress.drafts = range(position + 1, position + count) if control.has_draft_tokens else range(0)
         verified = min(length, position + 1) if progress.drafts else length
+        is_skipped = control.recalls or progress.drafts or number in control.skips_states
+        if is_planned := length == position + count and length in trace.wanted_snapshots and not is_skipped:
+            progress.planned.add(length)
         if progress.is_refused:
             progress.retry_at = progress.retry_at or length + RETRY_TOKENS
             if length < progress.retry_at:
                 return False
             progress.start_again()
-        is_planned = length in trace.wanted_snapshots and not progress.drafts
         is_rolling = number in control.saves_states and length == saved_position(control, position, count)
         saves_state = self._stage.needs_snapshots and length > 0 and (is_planned or is_rolling)
         if not (saves_state or progress.written + BLOCK_TOKENS <= verified) or not self._may_write(progress):
@@ -178,7 +190,11 @@ class BlockWriter:
     # --- ended sessions -------------------------------------------------------------------------
 
     def ended(
-        self, traces: Mapping[int, Trace], caches: Mapping[int, SequenceCache], forgotten: Collection[int] = ()
+        self,
+        traces: Mapping[int, Trace],
+        caches: Mapping[int, SequenceCache],
+        forgotten: Collection[int] = (),
+        skipped: Collection[int] = (),
     ) -> None:
         """Sessions do not run any more. `caches` has the usable ones of their KV caches, which may be evicted next."""
         for number, trace in traces.items():
@@ -190,29 +206,45 @@ class BlockWriter:
                 snapshots = [progress.names.name(position, with_state=True) for position in trace.snapshots]
                 self._queue.drop([*progress.states, *snapshots, *reversed(progress.names.chain(length))])
             elif number in caches and length and self._may_write(progress):
-                self._finish(progress, trace, caches[number])
+                self._finish(progress, trace, caches[number], is_skipped=number in skipped)
 
-    def _finish(self, progress: _Progress, trace: Trace, cache: SequenceCache) -> None:
+    def _finish(self, progress: _Progress, trace: Trace, cache: SequenceCache, *, is_skipped: bool) -> None:
         length = end = len(trace.tokens)
         if self._stage.needs_snapshots:
-            earlier = list(trace.snapshots)
+            named = partial(progress.names.name, with_state=True)
+            earlier = [at for at in trace.snapshots if at in progress.planned or self._queue.has(named(at))]
         else:
             end = progress.drafts.start if progress.drafts and length == progress.drafts.stop else length
             earlier = [progress.prompt_tokens - _TEMPLATE_TAIL_TOKENS]
         progress.names.tokens = trace.tokens[:end]  # the next session changes the trace's list
-        progress.ends = [end, *(position for position in earlier if 0 < position < end)]
+        last = [] if is_skipped else [end]
+        progress.ends = [*last, *(position for position in earlier if 0 < position < end)]
         progress.missing_ends, progress.retry_at = list(progress.ends), 0.0
         if progress.is_refused:
             progress.start_again()
         export = partial(self._export, cache, length)
         self._write_full(progress, export, end, most_blocks=2)
-        for position in progress.ends[:1] if self._stage.needs_snapshots else progress.ends:
+        for position in last if self._stage.needs_snapshots else progress.ends:
             if self._write_end(progress, export, position):
                 progress.missing_ends.remove(position)
         self._ended.append(progress)
+        later = [at for at in (end, *list(trace.snapshots)[:LASTING_SNAPSHOTS]) if at not in progress.ends]
+        names = BlockNames(progress.names.tokens, trace.salt)
+        self._postponed = replace(progress, names=names, ends=later) if later else None
+
+    def queue_postponed(self) -> None:
+        """Write the skipped states of the latest session after all."""
+        if self._postponed:
+            self._postponed.start_again()
+            self._ended.append(self._postponed)
+            self._postponed = None
 
     def catch_up(self, now: float) -> bool:
         """The runner is idle: copy a missing block of an ended session. False if there is none, or the queue is full."""
+        if postponed := self._postponed:
+            postponed.retry_at = postponed.retry_at or now + REST_SECONDS
+            if now >= postponed.retry_at:
+                self.queue_postponed()
         for progress in [progress for progress in self._ended if progress.is_refused]:
             if progress.retries == len(RETRY_SECONDS):
                 self._ended.remove(progress)
@@ -226,6 +258,7 @@ class BlockWriter:
     def flush(self, timeout_seconds: float) -> bool:
         """Write all that is missing of ended sessions, and wait for the disk. False if that takes longer."""
         deadline = time.monotonic() + timeout_seconds
+        self.queue_postponed()
         while (left := deadline - time.monotonic()) > 0:
             was_writing = self.is_writing
             if not self._write_ended():

@@ -29,6 +29,8 @@ MOST_SNAPSHOTS = 8
 """Of one session. Each further one costs a copy of the states, and may split a prefill chunk."""
 MAIN_SNAPSHOTS = 3
 """So many of a session's first snapshots are worth more than the KV cache of an older conversation."""
+LASTING_SNAPSHOTS = 2
+"""So many of them are written to disk even after little computation: they serve the next turn and new chats."""
 
 _TAIL_TOKENS = 16
 """An assistant turn that begins this near the prompt's end also serves "regenerate". Only a `<think>` tail follows it."""

@@ -151,6 +151,7 @@ class PipelineStage(EngineStage):
         for number, trace in traces.items():
             trace.cut(caches[number].length)
         if self.writer:
+            self.writer.queue_postponed()
             self.writer.ended(traces, caches)
         self.sessions.keep(caches)
         self.release_buffers()
@@ -430,7 +431,7 @@ class PipelineStage(EngineStage):
             if trace is not None and held < len(trace.tokens):
                 trace.cut(held)
         if self.writer and ended:
-            self.writer.ended(ended, kept, control.forgotten)
+            self.writer.ended(ended, kept, control.forgotten, control.skips_states)
         for number, cache in kept.items():
             sessions.keep_one(ended[number], cache)
         for number, batch in self.batches().items():

@@ -191,6 +191,8 @@ class StepControl:
     restore: DiskRestore | None = None
     saves_states: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
     """Sessions of which the stages write a rolling snapshot to disk (`pipeline.rolling_snapshots`)."""
+    skips_states: Annotated[tuple[SessionNumber, ...], sized(0, 2 * MAX_ROWS)] = ()
+    """Sessions that end or reach a planned snapshot, and whose state stays in memory. Earlier releases write it."""
 
     @property
     def has_draft_tokens(self) -> bool:

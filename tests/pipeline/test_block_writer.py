@@ -14,9 +14,9 @@ import pytest
 from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
-from meshinfer.pipeline import block_queue
+from meshinfer.pipeline import block_queue, rolling_snapshots
 from meshinfer.pipeline.block_reader import DiskLookup
-from meshinfer.pipeline.block_writer import RETRY_SECONDS, BlockWriter
+from meshinfer.pipeline.block_writer import REST_SECONDS, RETRY_SECONDS, BlockWriter
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.pipeline.rolling_snapshots import BYTES_PER_SECOND, RollingSnapshots
@@ -224,7 +224,7 @@ def test_the_blocks_of_a_failed_session_are_dropped():
     assert disk.size_bytes == 0
 
 
-@pytest.mark.parametrize(("tokens_per_second", "expected"), [(5, 16), (100, 3)])
+@pytest.mark.parametrize(("tokens_per_second", "expected"), [(5, 16), (100, 2)])
 def test_large_states_are_saved_within_a_budget(tokens_per_second: int, expected: int):
     placement = Pipeline(Model(SUBJECTS["exact"], Path()), ())._load.placement
     rolling, sizes = RollingSnapshots(placement), [CacheSize(state_bytes=int(9 * BYTES_PER_SECOND))]
@@ -233,3 +233,20 @@ def test_large_states_are_saved_within_a_budget(tokens_per_second: int, expected
     steps = [StepControl(cache=1, rows=((1, position, 1),), samples=True) for position in range(2048)]
     marked = [rolling.mark(step, sizes, index / tokens_per_second) for index, step in enumerate(steps)]
     assert sum(len(step.saves_states) for step in marked) == expected
+
+
+@pytest.mark.parametrize("rests", [False, True])
+def test_quick_requests_write_one_large_state_and_the_last_ones_later(monkeypatch: pytest.MonkeyPatch, rests: bool):
+    monkeypatch.setattr(rolling_snapshots, "BYTES_PER_SECOND", 1e-3)
+    pipeline = Writing(Disk(), is_recurrent=True)
+    for number in (1, 2, 3):
+        pipeline.run(asked(number, 10 * number))
+    while any(writer.catch_up(1.0) for writer in pipeline.writers):
+        pass
+    assert pipeline.stored() == [299]
+    if not rests:
+        pipeline.flush()
+    while rests and any(writer.catch_up(1.0 + REST_SECONDS) for writer in pipeline.writers):
+        pass
+    assert pipeline.stored() == [299, 329]
+    assert not any(writer.has_work for writer in pipeline.writers)
