@@ -181,7 +181,10 @@ async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     start(refresh_card, network.own_card, agent.store, agent.parts, agent.transfers, mesh.topology, name="refresh card")
     start(_give_way, network.pieces, network.right_of_way, agent.serving, name="give way")
     start(keep_renewed, agent.store, agent.parts, name="older models")
-    start(keep_spare_copies, agent.serving.this_node, agent.files.copy_layers, name="spare copies")
+    start(
+        keep_spare_copies, agent.serving.this_node, agent.files.copy_layers, agent.spares.missing, name="spare copies"
+    )
+    start(agent.spares.run, name="spare layers")
     start(_ask_to_leave_on_low_battery, settings.leave_at_battery_percent, agent.asked_to_leave, name="battery")
     if settings.stay_awake:
         start(stay_awake, agent.is_working, name="stay awake")

@@ -43,6 +43,7 @@ from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.hub_models import HubModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
+from meshinfer.serving.model_files.spare_layers import SpareLayers
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.peer_tokenizers import MeshTextLibrary
 from meshinfer.serving.seats.runner_process import RunnerProcess
@@ -186,6 +187,7 @@ class AgentNetwork:
             gives_way,
             called,
             mesh.with_route,
+            lambda model_id: self.right_of_way.spare_share(model_id, mesh.topology().nodes, trio.current_time()),
         )
 
 
@@ -244,6 +246,7 @@ class AgentParts:
         self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread)
         self.deletions = ModelDeletions(serving, store, self.transfers, self._announce_models)
         self.followed = FollowedModels(serving, store, self.deletions, self.transfers, self._announce_models)
+        self.spares = SpareLayers(this_node, serving.planner.node_waits.absences, files.free_layers)
         self.backend = ServingBackend(
             serving,
             text_directory=files.text_directory,

@@ -157,6 +157,11 @@ class BlockIndex:
             COUNT(DISTINCT CASE WHEN with_state THEN digest END), MAX(used_at) FROM blocks GROUP BY model_id"""
         return [ModelUsage(*row) for row in self._rows(tuple[ModelId, int, int, int, float], query)]
 
+    def bytes_within(self, model_digest: str, layers: range) -> int:
+        query = """SELECT COALESCE(SUM(size_bytes), 0) FROM blocks
+            WHERE model_digest = ? AND first_layer >= ? AND end_layer <= ?"""
+        return self._rows(tuple[int], query, model_digest, layers.start, layers.stop)[0][0]
+
     def models(self) -> list[tuple[ModelId, str]]:
         return self._rows(tuple[ModelId, str], "SELECT DISTINCT model_id, model_digest FROM blocks")
 

@@ -181,6 +181,12 @@ class BlockStore:
             return index.usage()
         return []
 
+    def bytes_within(self, model_digest: str, layers: range) -> int:
+        """The size of a model's entries that have no other layers than these."""
+        with self._tolerant(), self._reading() as index:
+            return index.bytes_within(model_digest, layers)
+        return 0
+
     def models(self) -> list[tuple[ModelId, str]]:
         """The ids and digests of the models that have blocks."""
         with self._tolerant(), self._reading() as index:

@@ -27,6 +27,13 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
 _EXTRA = "This is an extra instance for parallel requests. It is freed when it is idle, or when its memory is needed."
+_DISK_COLUMNS = {
+    "model_bytes": "WHOLE MODELS",
+    "layer_bytes": "OWN LAYERS",
+    "spare_bytes": "SPARE LAYERS",
+    "cache_bytes": "PREFIX CACHE",
+    "replica_bytes": "REPLICAS",
+}
 _MANY_LINKS = 8
 """With more nodes than this, a table of all pairs does not fit a terminal."""
 
@@ -88,6 +95,8 @@ def mesh(
             parts += ["", Text(printable(f"{name_of(node_id, nodes)}: {text}"), style="yellow")]
     if transfers := list(transfers_of(nodes)):
         parts += ["", *(Text(printable(line)) for line in transfers)]
+    if any(node.get("disk_use") for node in nodes.values()):
+        parts += ["", disk_table(nodes)]
     if len(nodes) > 1:
         parts += ["", links_table(nodes)]
     named = {each["node_id"]: each for each in awaited} | nodes
@@ -143,6 +152,17 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, 
                 free = f"{format_bytes(device['memory_free_bytes'])} of {format_bytes(device['memory_bytes'])}"
                 name = f"{device['name']}{', shares the RAM' if device['shares_ram'] and device['id'] != CPU_DEVICE else ''}"
                 table.add_row(Text(f"  {printable(device['id'])}"), "", free, Text(printable(name)), "", "")
+    return table
+
+
+def disk_table(nodes: dict[str, Any]) -> Table:
+    """What each node stores, by purpose. Nodes of earlier releases do not report it."""
+    table = Table("ON DISK", *_DISK_COLUMNS.values(), right=tuple(_DISK_COLUMNS.values()))
+    for node_id, node in nodes.items():
+        if use := node.get("disk_use"):
+            table.add_row(
+                name_of(node_id, nodes), *(format_bytes(use[key]) if use[key] else "·" for key in _DISK_COLUMNS)
+            )
     return table
 
 

@@ -3,6 +3,7 @@
     HOME/models/.parts/owner--name@<16 hex digits>/
         index    the model's description and the index of its pieces
         held     the pieces that are stored, as bits
+        pulled   those that a user has pulled with `--spread`, likewise
         files/   the model's directory: weight files have their full size, with holes where other layers would be
 
 The node of a further GPU has parts of its own, with `.GPU-…` after the digits: only one process can keep track of a part.
@@ -77,6 +78,7 @@ from meshinfer.system.files import (
     link,
     move,
     open_descriptor,
+    punch_hole,
     read_file,
     remove,
     remove_tree,
@@ -128,7 +130,7 @@ class ModelPart:
         self.index = index
         self.files = _files_in(root)
         """The model's directory for the engine."""
-        self._listing = threading.Lock()
+        self._listing, self._syncing = threading.Lock(), threading.Lock()
         self._listed: frozenset[int] | None = None
         """The pieces in the present list for the engine."""
         count = len(index.pieces)
@@ -286,13 +288,53 @@ class ModelPart:
 
     def sync(self) -> None:
         """Write everything to disk durably, then count it as held for the next start too."""
-        held = self.held
-        if held != self._synced:
+        with self._syncing:  # a slow sync must not list what was freed meanwhile
+            if (held := self.held) == self._synced:
+                return
             for name in {self.index.pieces[number].file for number in held - self._synced}:
                 sync(self.files / name)
             # The part may have been deleted during the sync.
             write_atomically(self.root / "held", bits_of(held, len(self.index.pieces)), make_directory=False)
             self._synced = held
+
+    def claim(self, pieces: Iterable[Piece]) -> None:
+        """Record that a user has pulled these pieces, so that `free` leaves them."""
+        numbers = self._pulled() | {piece.number for piece in pieces}
+        with disk_errors(self.root):
+            write_atomically(self.root / "pulled", bits_of(numbers, len(self.index.pieces)), make_directory=False)
+
+    def _pulled(self) -> frozenset[int]:
+        return numbers_in(_read_or_empty(self.root / "pulled"), len(self.index.pieces))
+
+    def free(self, layers: Collection[int]) -> int:
+        """Turn these layers into holes, and return their size. Nothing may load or fetch them meanwhile.
+
+        Raises:
+            OSError: the disk has no holes. What is still intact stays held.
+        """
+        uses = set(layers)
+        if self.info.card.layer_count - 1 in uses:  # otherwise an MTP head may need the embedding
+            uses |= {LAST, FIRST, ENDS} if 0 in uses else {LAST}
+        uses -= {self.index.pieces[number].use for number in self._pulled()}
+        # `provide` links files into a whole model.
+        own = {file.name for file in self.index.files if (self.files / file.name).stat().st_nlink == 1}
+        numbers = {piece.number for piece in self.index.pieces if piece.use in uses and piece.file in own}
+        if not (freed := [self.index.pieces[number] for number in numbers & self.held]):
+            return 0
+        self._pieces.record_freed(numbers)
+        try:
+            self.sync()
+            self.list_ranges()
+            for name, spans in self._ranges(numbers).items():
+                for span in spans:
+                    punch_hole(self.files / name, *span)
+        except OSError:
+            buffer = piece_buffer()
+            for piece in freed:
+                self._pieces.check(self, piece, buffer)
+            self.sync()
+            raise
+        return bytes_in(freed)
 
     def count_as_held(self, numbers: Iterable[int]) -> None:
         """Record that these pieces were stored with the right checksums."""
@@ -373,6 +415,7 @@ class PartStore:
                 index = merged
             else:
                 remove(root / "held")  # it counted the pieces of another index
+                remove(root / "pulled")
                 remove_tree(root / _GROUPED)  # perhaps in other parts
             files = _files_in(root)
             if is_new := not files.exists():

@@ -4,7 +4,7 @@
     unchecked   the process starts                    if the disk lists it   yes
     written     it arrives with the right checksum    yes                    yes
     intact      it is read with the right checksum    yes                    only if its file has changed since
-    absent      a check fails, or the part is new     no                     yes
+    absent      a check fails; it is new or freed     no                     yes
 
 Nothing is persisted, so each process checks a piece before it first uses it.
 """
@@ -53,6 +53,12 @@ class VerifiedPieces:
         with self._lock:
             for number in numbers:
                 self._held.add(number)
+                self._stamps[number] = object()
+
+    def record_freed(self, numbers: Iterable[int]) -> None:
+        with self._lock:
+            for number in numbers:
+                self._held.discard(number)
                 self._stamps[number] = object()
 
     def check(self, stored: StoredPieces, piece: Piece, buffer: memoryview) -> bool:

@@ -14,23 +14,107 @@ It is on another machine, and has the seat's engine. The first difference in thi
 
 A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
 one later change: from a node with a seat to a node without.
+
+Nothing is copied for a seat without whose machine the model fits nowhere (`can_repair`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, islice, permutations
 
 from meshinfer.base.ids import NodeId, digest_hex
-from meshinfer.planning.engines import offers
+from meshinfer.planning.engines import engines_on, free_for, offers
+from meshinfer.planning.losses import PlacedModel
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.topology.card import BackupReport, NodeCard
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+_MOST_ORDERS = 6
+"""Orders of the remaining nodes that `can_repair` tries: all, for three nodes."""
 
 
 def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
     """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` covers all live nodes."""
     backup = None if placement.embedder else backup_node(placement, seat_index, cards)
-    return backup.node_id if backup and backup.stores_cache else None
+    if backup is None or not backup.stores_cache:
+        return None
+    report = backup_report(backup, placement, placement.seats[seat_index])
+    return None if report and report.is_futile else backup.node_id
+
+
+def can_repair(
+    placement: Placement,
+    seat: Seat,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> bool:
+    """Whether these nodes hold the model without the seat's machine, with all last resorts and no other model."""
+    if placement.embedder:  # it is never split, so only a node with room becomes its backup
+        return True
+    staying = (each for each in live if not each.takes_nothing)
+    known = [*{each.node_id: each for each in (*absent, *staying)}.values()]
+    workload, constraints = PlacedModel(card, placement).last_resort
+    formats: set[KvFormat] = {placement.kv_format, placement.kv_cache or "q8"}
+    return any(
+        fits_in_order(card, workload.context_tokens, 1, order, chunk_tokens, kv_format, constraints)
+        for order in islice(permutations(_remaining(seat, card, known)), _MOST_ORDERS)
+        for kv_format in formats
+    )
+
+
+def spare_layers(
+    placement: Placement,
+    own_id: NodeId,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> tuple[tuple[int, int], ...]:
+    """The ranges of other nodes' layers whose files this node should have for a repair, whether or not it has them.
+
+    The backup of a tensor group's first rank has the whole layers. The other ranks get no copies of their own.
+    """
+    present = [each for each in live if not each.takes_nothing]
+    found: list[tuple[int, int]] = []
+    for index, seat in enumerate(placement.seats):
+        if not seat.rank and (backup := backup_node(placement, index, live)):
+            own = [span for node_id, span in _shares(placement, seat, card, backup, present) if node_id == own_id]
+            found += own if own and can_repair(placement, seat, card, live, absent, chunk_tokens) else ()
+    return tuple(found)
+
+
+def _shares(
+    placement: Placement, seat: Seat, card: ModelCard, backup: NodeCard, present: Sequence[NodeCard]
+) -> Iterator[tuple[NodeId, tuple[int, int]]]:
+    """Divides a seat's layers: the backup gets as many as its memory holds, and the largest other nodes the rest."""
+    others = (each for each in _remaining(seat, card, present) if each.node_id != backup.node_id)
+    # After the loss of the last stage, the one before it becomes the last, and passes its first layers on.
+    is_reversed = seat.start > 0 and seat.end == placement.layer_count
+    left = range(seat.start, seat.end)[:: -1 if is_reversed else 1]
+    for node in (backup.emptied, *others):
+        room_bytes = free_for(node, card, placement.forced_engine) - node.runner_overhead_bytes
+        sizes = list(accumulate(card.layers[at].weights.resident(node.arithmetic) for at in left))
+        count = bisect_right(sizes, room_bytes)
+        if count:
+            yield node.node_id, (min(left[:count]), max(left[:count]) + 1)
+        if not (left := left[count:]):
+            return
+    yield backup.node_id, (min(left), max(left) + 1)  # for a node that is away
+
+
+def _remaining(seat: Seat, card: ModelCard, nodes: Sequence[NodeCard]) -> list[NodeCard]:
+    """The nodes of other machines that can run the model, with all their memory free, the largest first."""
+    machine = next((each.machine_id for each in nodes if each.node_id == seat.node_id), seat.node_id)
+    others = (each for each in nodes if each.machine_id != machine and engines_on(each, card))
+    largest = sorted(others, key=lambda each: (-each.memory_usable_bytes, each.node_id))[: card.layer_count]
+    return [each.emptied for each in largest]
 
 
 def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeCard | None:

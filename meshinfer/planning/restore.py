@@ -93,6 +93,14 @@ def prefill_seconds(
     return max(0.0, until(end) - until(start))
 
 
+def link_load(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> float:
+    """The share of a prefill's time in which activations travel, if all hops share one medium. At 1, that limits it."""
+    workload = Workload(chunk_tokens + 2, 1, prompt_tokens=chunk_tokens + 1)
+    predicted = predict_placement(placement, topology, card, workload, chunk_tokens)
+    sending = fsum(hop.chunk_seconds for hop in predicted.hops)
+    return sending and sending / max(sending, *(stage.chunk_seconds for stage in predicted.stages))
+
+
 def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card: ModelCard, tokens: int) -> float:
     """Time until `new` has a KV cache of `tokens` that `old` has: by transfer if that is possible and faster, else by prefill."""
     if not tokens:

@@ -55,6 +55,7 @@ class Serving(NamedTuple):
         waits = BlockWaits(this_node, SeatBlocks(this_node, cache_sync.exchange, seats.runners.block_format))
         planner = PlannerService(this_node, seats, waits)
         client = PlannerClient(this_node, planner)
+        seats.backups.expected_cards = planner.node_waits.expected_cards
         seats.on_deletion = client.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
         calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy, client.extras.grow)

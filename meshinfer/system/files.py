@@ -13,6 +13,7 @@ import ctypes
 import errno
 import os
 import shutil
+import struct
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
@@ -207,6 +208,22 @@ def resize(path: Path, size_bytes: int) -> None:
     """As `set_size`. Creates a missing file."""
     with path.open("ab") as file:
         set_size(file.fileno(), size_bytes)
+
+
+def punch_hole(path: Path, start: int, end: int) -> None:
+    """Free the whole disk blocks within `[start, end)`. Raises OSError where the disk has no holes."""
+    start, end = start + -start % HOLE_BYTES, end - end % HOLE_BYTES
+    if start >= end:
+        return
+    with path.open("r+b") as file:
+        if sys.platform == "win32":
+            windows.punch_hole(file.fileno(), start, end)
+        elif sys.platform == "darwin":
+            fcntl.fcntl(file, _F_PUNCHHOLE, struct.pack("IIqq", 0, 0, start, end - start))
+        else:
+            span = ctypes.c_int64(start), ctypes.c_int64(end - start)
+            if ctypes.CDLL(None, use_errno=True).fallocate(file.fileno(), _PUNCH_AND_KEEP_SIZE, *span):
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(path))
 
 
 def allocated_bytes(path: Path) -> int:
@@ -414,6 +431,7 @@ def _copy_some(reading: int, start: int, writing: int, to: int, length: int) -> 
 
 
 DISK_BLOCK_BYTES = 4096
+_F_PUNCHHOLE, _PUNCH_AND_KEEP_SIZE = 99, 3
 _FICLONE = 0x40049409
 _MOST_AT_ONCE = 2**30
 _CANNOT_COPY = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)

@@ -180,6 +180,8 @@ class BackupReport:
     """Both nodes have a store, and the seat's blocks are usable here with the seat's engine."""
     placement: Placement | None = None
     """Only if all its seats are on one node. No other card has it then, once that node is lost."""
+    is_futile: bool = False
+    """The other known nodes cannot hold the model without the seat's machine. So this node copies nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +194,22 @@ class ReplicaReport:
     """Length of the latest conversation that the seat's node has stored."""
     behind_tokens: Count = 0
     """Tokens of the recent conversations that a failover would compute again, although that node has stored them."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUse:
+    """What a node stores, by purpose."""
+
+    model_bytes: Count = 0
+    """Whole models."""
+    layer_bytes: Count = 0
+    """Layers that it runs, and those of models that are not loaded."""
+    spare_bytes: Count = 0
+    """Layers that other nodes run."""
+    cache_bytes: Count = 0
+    """The prefix cache, without `replica_bytes`."""
+    replica_bytes: Count = 0
+    """The blocks of the seats whose backup it is."""
 
 
 MAX_REQUEST_SIZES = 8
@@ -333,6 +351,8 @@ class NodeCard:
     """Its runners keep the prefix caches of client keys apart. Earlier releases cannot."""
     paused: bool = field(default=False, kw_only=True)
     """It is `draining`, but stays and serves its own clients."""
+    disk_use: DiskUse | None = field(default=None, kw_only=True)
+    """None for earlier releases."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
@@ -383,7 +403,7 @@ class NodeCard:
         """
         seats = tuple(seat.substance for seat in self.seats)
         counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}
-        return replace(self, **counters, seats=seats, transfers=(), replicas=(), request_sizes=())
+        return replace(self, **counters, seats=seats, transfers=(), replicas=(), request_sizes=(), disk_use=None)
 
     @property
     def slowdown(self) -> float:

@@ -201,6 +201,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "speeds": {measured.kind: measured.speed.to_json() for measured in card.speeds},
         "transfers": [asdict(transfer) for transfer in card.transfers],
         "disk_free_bytes": card.disk_free_bytes,
+        "disk_use": asdict(card.disk_use) if card.disk_use else None,
         "pinned": list(card.pinned),
         "main_node_id": card.main_node_id or None,
         "extras": list(card.extras),

@@ -194,7 +194,9 @@ class PieceChannel:
 
 def pacing_seconds(busy_seconds: float, network_share: float) -> float:
     """The pause after receiving for `busy_seconds`, so that a transfer takes this share of the time."""
-    return min(busy_seconds * (1 / network_share - 1), _LONGEST_PAUSE_SECONDS)
+    # On a slow link, a share of a few percent needs longer pauses.
+    longest = _LONGEST_PAUSE_SECONDS * (3 if network_share < 0.05 else 1)
+    return min(busy_seconds * (1 / network_share - 1), longest)
 
 
 def _slices(data: memoryview, yields: bool) -> Iterator[memoryview]:

@@ -76,6 +76,14 @@ def test_an_extra_instance_is_explained():
     assert ["extra instance" in shown(mesh(MESH, loaded, extra_ids=ids)) for ids in ((), ["7f"])] == [False, True]
 
 
+def test_disk_use_is_shown_by_purpose():
+    use = {"model_bytes": 0, "layer_bytes": 6 * 2**30, "spare_bytes": 2**30, "cache_bytes": 2**20, "replica_bytes": 0}
+
+    text = shown(mesh({"nodes": {"idA": node("old"), "idB": {**node("ben"), "disk_use": use}}}, []))
+
+    assert "SPARE LAYERS PREFIX CACHE REPLICAS ben · 6.00 GiB 1.00 GiB 1.0 MiB ·" in " ".join(text.split())
+
+
 def test_leaving_node_is_marked():
     nodes = {"idA": node("anna"), "idB": {**node("ben"), "leaving": True}}
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.units import GIB
-from meshinfer.planning.replicas import backup_node, replica_node, spare_copies
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, node_card
+from meshinfer.planning.replicas import backup_node, replica_node, spare_copies, spare_layers
+from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard, SeatReport
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
 
@@ -90,3 +90,15 @@ def test_a_node_without_a_store_gets_files_but_no_blocks() -> None:
     assert replicas(*cards) == [None] * 3
     assert backup_node(SPLIT, 1, cards) == cards[3]
     assert backup_node(SPLIT, 1, [*cards[:3], replace(cards[3], backups=None)]) == cards[2], "an earlier release"
+
+
+def test_each_node_gets_only_the_spare_layers_that_it_could_hold() -> None:
+    card, split = model_card((GIB,) * 8), replace(SPLIT, seats=(Seat(A, 0, 6), Seat(B, 6, 7), Seat(C, 7, 8)))
+
+    def of_first_seat(gib: float) -> list[list[tuple[int, int]]]:
+        cards = [node_card("a", 7 * GIB), *(node_card(name, int(gib * GIB), holds=()) for name in "bc")]
+        return [[span for span in spare_layers(split, own, card, cards, (), 512) if span[0] < 6] for own in (B, C)]
+
+    assert of_first_seat(3.5) == [[], []]
+    assert of_first_seat(4.5) == [[(0, 4)], [(4, 6)]]
+    assert of_first_seat(6.5) == [[(0, 6)], []]

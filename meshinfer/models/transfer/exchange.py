@@ -97,6 +97,7 @@ class PieceExchange:
         gives_way: whether to throttle a transfer of this model from these nodes at present.
         called: returns the display name of a node.
         with_route: lets the dialler of a node's offer get past firewalls.
+        spare_share: returns the share of the time that a spare copy of this model gets at present.
     """
 
     def __init__(
@@ -111,11 +112,12 @@ class PieceExchange:
         gives_way: Callable[[ModelId, Collection[NodeId]], bool] = lambda _model_id, _senders: False,
         called: Callable[[NodeId], str] = str,
         with_route: Callable[[NodeId, ChannelOffer], ChannelOffer] = lambda _node, offer: offer,
+        spare_share: Callable[[ModelId], float] = lambda _model_id: SMALL_NETWORK_SHARE,
     ) -> None:
         self.parts = parts
         self._store, self._server, self._transport = store, server, transport
         self._call, self._best_host, self._in_use, self._gives_way = call, best_host, in_use, gives_way
-        self._called, self._with_route = called, with_route
+        self._called, self._with_route, self._spare_share = called, with_route, spare_share
         self.staged: dict[tuple[ModelId, str], StoredPieces] = {}
         """By id and digest: models of which this node has some weight files for the moment (`spreading`)."""
         transport.serve(MODEL_PIECES, self._on_request)
@@ -301,8 +303,9 @@ class PieceExchange:
         senders = [holder.node_id for holder in offers]
 
         def network_share() -> float:
-            is_slow = is_spare or self._gives_way(part.info.card.model_id, senders)
-            return SMALL_NETWORK_SHARE if is_slow else 1.0
+            if is_spare:
+                return self._spare_share(part.info.card.model_id)
+            return SMALL_NETWORK_SHARE if self._gives_way(part.info.card.model_id, senders) else 1.0
 
         outcome = await fetch_from_all(self._server, offers, part, pieces, report, network_share, is_spare)
         if outcome.has_dialled:
@@ -318,6 +321,7 @@ class PieceExchange:
     ) -> tuple[Sequence[Piece], list[Piece]]:
         """The pieces of a share, and the `available` ones among them that are missing here. Makes room for those. Blocks."""
         needed = pieces_of_share(request, part.index)
+        part.claim(needed)
         missing = part.missing([piece for piece in needed if piece.number in available], ProgressObserver())
         self._evict_to_fit(part, missing, verb)
         return needed, missing

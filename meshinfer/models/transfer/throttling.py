@@ -1,15 +1,33 @@
-"""Decides when transfers of model files are throttled, so that they do not slow down inference."""
+"""Decides how transfers are throttled, so that they do not slow down inference.
+
+A model's spare copies and replicas share one budget, because Wi-Fi is one medium. Each takes an equal part of the budget that
+applies to it; the cards show how many there are.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
 from meshinfer.topology.card import NodeCard
 
 LINGER_SECONDS = 10.0
 """A node counts as busy for this long after its last session. Its card may be 6 s old, or fall between two requests."""
+TRICKLE_SHARE = 0.03
+"""The budget while requests need the network. It is not 0, so that a mesh that is always busy gets its copies in the end."""
+
+
+def background_share(model_id: ModelId, cards: Sequence[NodeCard], link_load: float = 0.0) -> float:
+    """The share of the time for one of the model's streams, while requests may use `link_load` of the time."""
+    # Both come in bursts, so they delay each other well before the link is full.
+    budget = max(TRICKLE_SHARE, min(SMALL_NETWORK_SHARE, (1 - link_load) / 3))
+    placed = {each.placement_id for card in cards for each in card.placements if each.model_id == model_id}
+    replicas = (each for card in cards for each in card.replicas if each.placement_id in placed)
+    streams = sum(link_load > 0 or each.behind_tokens > 0 for each in replicas)  # a request puts all behind at once
+    streams += sum(each.model_id == model_id for card in cards for each in card.transfers)
+    return budget / max(1, streams)
 
 
 class RightOfWay:
@@ -30,11 +48,19 @@ class RightOfWay:
         A transfer runs at full speed if a seat here waits for its files, because requests then wait too.
         """
         cards = (own_card, *senders)
-        for card in cards:
-            if any(seat.sessions for seat in card.seats):
-                self.note_session(card.node_id, now)
+        is_busy = self._is_any_answering(cards, now)
         placements = {placement.placement_id: placement for placement in own_card.placements}
         loading = (placements.get(seat.placement_id) for seat in own_card.seats if seat.loads)
         if any(placement and model_id in (placement.model_id, placement.draft) for placement in loading):
             return False
+        return is_busy
+
+    def spare_share(self, model_id: ModelId, cards: Sequence[NodeCard], now: float) -> float:
+        """The share of the time for a spare copy. Unlike a replica, it gains nothing by keeping up with the requests."""
+        return background_share(model_id, cards, link_load=float(self._is_any_answering(cards, now)))
+
+    def _is_any_answering(self, cards: Sequence[NodeCard], now: float) -> bool:
+        for card in cards:
+            if any(seat.sessions for seat in card.seats):
+                self.note_session(card.node_id, now)
         return any(self.is_answering(card.node_id, now) for card in cards)

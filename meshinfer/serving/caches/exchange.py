@@ -268,7 +268,8 @@ class BlockExchange:
         offer = self._node.with_route(node_id, with_host_first(offer, self._node.mesh.best_host(node_id)))
         directory = str(self._store.directory.absolute())
         look = partial(process.ask, LookAtBlocks(number))
-        is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01 / network_share
+        slowness = min(1 / network_share, 4.0)
+        is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01 * slowness
 
         def start() -> None:
             try:
@@ -286,7 +287,7 @@ class BlockExchange:
             while not report.is_over:
                 await trio.sleep(seconds)
                 report = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
-                seconds = min(1.5 * seconds, 0.05 / network_share)
+                seconds = min(1.5 * seconds, 0.05 * slowness)
                 if report.has_dialled:
                     self._opening.pop(number, None)
         finally:

@@ -12,6 +12,9 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.models.transfer.blocks import Batch
+from meshinfer.models.transfer.throttling import LINGER_SECONDS, background_share
+from meshinfer.planning.measured import link_rates
+from meshinfer.planning.restore import link_load
 from meshinfer.serving.caches.catalogue import Catalogue, Comparison, Want
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.this_node import ThisNode
@@ -21,6 +24,8 @@ log = logging.getLogger(__name__)
 
 BATCH_BYTES = 64 * MIB
 """A newer conversation goes first after this much: 2 s of a replica at 1 Gbit/s. Each batch costs a TLS handshake."""
+PACED_BATCH_SECONDS = 4.0
+"""A batch keeps its share of the time, so it gives way to a new request only after this long."""
 STORE_SHARE = 0.5
 """Share of this node's store that the conversations of one comparison may take. With more, they would evict each other."""
 
@@ -93,6 +98,20 @@ class BlockPull:
         parts = await self._node.in_thread(lambda: {(want.kind, want.block.part) for want in arrived})
         self.wants = [want for want in self.wants if (want.kind, want.block.part) not in parts]
 
+    async def background_share(self) -> float:
+        """The share of the time for blocks that nothing waits for. Raises MeshinferError without the model's card."""
+        node, model_id = self._node, self.scope.model_id
+        topology, load = node.mesh.topology(), 0.0
+        # New blocks show a request seconds before the cards do.
+        is_busy = self._exchange.is_busy() or self._store.clock() < self.catalogue.used_at + LINGER_SECONDS
+        for instance in node.instances_of(model_id):
+            placement = instance.placement
+            if instance.state == "ready" and len(placement.seats) > 1 and (instance.sessions or is_busy):
+                card = (await node.model_cards.get(model_id)).card
+                if card.digest == placement.model_digest:
+                    load += link_load(placement, topology, card, node.settings.prefill_chunk_tokens)
+        return background_share(model_id, topology.nodes, load)
+
     async def fetch_batch(self, node_id: NodeId, network_share: float, among: Iterable[Want] | None = None) -> bool:
         """Fetch the next blocks that a node has. False if this node's store refuses them; all others are then given up too.
 
@@ -101,7 +120,11 @@ class BlockPull:
         Raises:
             MeshinferError: the node sends none.
         """
-        wants = _next_batch(want for want in among or self.wants if want.node_id == node_id)
+        most_bytes, topology = BATCH_BYTES, self._node.mesh.topology()
+        if network_share < 1 and node_id in topology.by_id:
+            rate = link_rates(topology, node_id, self._node.node_id).speed.bandwidth_bytes_per_second
+            most_bytes = min(most_bytes, PACED_BATCH_SECONDS * network_share * rate)
+        wants = _next_batch((want for want in among or self.wants if want.node_id == node_id), most_bytes)
         batch = Batch(wants[0].kind, tuple(want.block for want in wants), self.cleared_at)
         outcomes = await self._exchange.fetch(node_id, batch, network_share)
         settled: set[BlockPart] = set()
@@ -119,11 +142,11 @@ class BlockPull:
         return "refused" not in outcomes
 
 
-def _next_batch(wants: Iterable[Want]) -> list[Want]:
+def _next_batch(wants: Iterable[Want], most_bytes: float) -> list[Want]:
     batch, size_bytes = list[Want](), 0
     for want in wants:
         size_bytes += want.size_bytes
-        if batch and (want.kind != batch[0].kind or size_bytes > BATCH_BYTES or len(batch) == MAX_LISTED):
+        if batch and (want.kind != batch[0].kind or size_bytes > most_bytes or len(batch) == MAX_LISTED):
             break
         batch.append(want)
     return batch

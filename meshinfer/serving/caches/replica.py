@@ -9,7 +9,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.models.transfer.exchange import CALL_SECONDS, SMALL_NETWORK_SHARE
+from meshinfer.models.transfer.exchange import CALL_SECONDS
 from meshinfer.planning.restore import prefill_seconds
 from meshinfer.serving.caches.exchange import IDLE_LOOK_SECONDS, BlockExchange
 from meshinfer.serving.caches.pulling import BlockPull
@@ -28,6 +28,10 @@ LONGEST_RETRY_SECONDS = 4.0
 """Raising it delays a replica after a gap in the network."""
 LAG_SECONDS = 1.0
 """How often the lag is updated during a batch, which can take a minute on Wi-Fi, and while the store is full."""
+LONG_BACKLOG = 32
+"""With more wanted blocks than this, the lag is updated every `BACKLOG_SECONDS`. An update looks up each block of the
+conversation, which takes 0.3 s of CPU time at 128,000 tokens."""
+BACKLOG_SECONDS = 10.0
 SLACK_SECONDS = 3.0
 """While two instances serve parallel requests, a conversation is not copied until its recomputation would take this long.
 Copies cost both nodes CPU time. Raising it lengthens the pause after a loss."""
@@ -43,7 +47,7 @@ class Replica:
         self._source, self._scope = source, scope
         self._pull: BlockPull | None = None
         self._cursor = self._relisted = Cursor()
-        self._relist_at = 0.0
+        self._relist_at = self._compared_at = 0.0
         self.lag: tuple[int, int] | None = None
         """`tokens` and `behind_tokens` of `ReplicaReport`. None while the source does not reply."""
 
@@ -74,7 +78,7 @@ class Replica:
         if await self._node.in_thread(partial(self._store.cleared_at, self._scope.model_id)) != pull.cleared_at:
             self._pull = self.lag = None
             return
-        await pull.compare()
+        await self._compare(pull)
         self._note_lag(pull)
         if pull.wants and await self._may_wait(pull):
             await trio.sleep(LAG_SECONDS)
@@ -97,11 +101,11 @@ class Replica:
 
     async def _fetch(self, pull: BlockPull) -> None:
         """Fetch one batch, and keep the lag current meanwhile. Raises as `BlockPull.fetch_batch`."""
-        done, failure = trio.Event(), None
+        done, failure, share = trio.Event(), None, await pull.background_share()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_lag, pull, done)
             try:
-                has_room = await pull.fetch_batch(self._source, SMALL_NETWORK_SHARE)
+                has_room = await pull.fetch_batch(self._source, share)
                 self._note_lag(pull)
                 if not has_room:
                     await trio.sleep(FULL_SECONDS)
@@ -122,9 +126,15 @@ class Replica:
             except MeshinferError:
                 self.lag = None
                 continue
-            await pull.compare()
+            await self._compare(pull)
             await pull.drop_arrived(fetched)
             self._note_lag(pull)
+
+    async def _compare(self, pull: BlockPull) -> None:
+        now = trio.current_time()
+        if len(pull.wants) <= LONG_BACKLOG or now >= self._compared_at + BACKLOG_SECONDS:
+            self._compared_at = now
+            await pull.compare()
 
     def _note_lag(self, pull: BlockPull) -> None:
         self.lag = pull.tokens, pull.behind_tokens

@@ -15,7 +15,6 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
 from meshinfer.serving.caches.catalogue import BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange, unless_silent
 from meshinfer.serving.caches.pulling import BlockPull
@@ -192,7 +191,7 @@ class SeatPull:
 
     async def _fetch_in_background(self, pull: BlockPull, node_id: NodeId, wants: Sequence[Want]) -> None:
         with trio.CancelScope() as self._background[node_id]:
-            await pull.fetch_batch(node_id, SMALL_NETWORK_SHARE, wants)
+            await pull.fetch_batch(node_id, await pull.background_share(), wants)
         if self._background.pop(node_id).cancelled_caught:
             await pull.drop_arrived(wants)
 

@@ -8,7 +8,7 @@ import trio
 
 from meshinfer.base.ids import NodeId, PlacementId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.replicas import replica_node
+from meshinfer.planning.replicas import backup_report, replica_node
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.caches.replica import Replica
 from meshinfer.serving.this_node import ThisNode
@@ -60,11 +60,12 @@ class CacheSync:
     async def _replicated_seats(self) -> dict[tuple[PlacementId, int], _Followed]:
         """The sources and scopes that this node follows, by placement id and seat index."""
         own_id, cards = self._node.node_id, self._node.mesh.topology().nodes
+        own_card = self._node.own_card()
         candidates = [
             (instance.placement, index)
             for instance in self._node.instances()
             for index, seat in enumerate(instance.placement.seats)
-            if seat.node_id != own_id and self.exchange.may_fetch_from(seat.node_id)
+            if backup_report(own_card, instance.placement, seat) and self.exchange.may_fetch_from(seat.node_id)
         ]
 
         def followed() -> dict[tuple[PlacementId, int], _Followed]:

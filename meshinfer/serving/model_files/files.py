@@ -8,7 +8,7 @@ digest must be the one in the placement.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.base.polling import wait_until
-from meshinfer.base.units import format_layers
+from meshinfer.base.units import format_bytes, format_layers
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.found_descriptions import FoundDescription, FoundDescriptions
@@ -43,6 +42,7 @@ from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.replicas import spare_copies
+from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
 from meshinfer.serving.this_node import ThisNode
@@ -112,6 +112,9 @@ class ModelFiles:
         self._cards = cards
         self._node_id, self._call = transport.node_id, call
         self._fetching = Locks[ModelId]()
+        self._freeing = trio.Lock()
+        self._unfreeable: set[Path] = set()
+        """Parts on disks without holes. Each attempt reads their layers again."""
         self._fetching_texts = Locks[ModelId]()
         self._text_versions: dict[Path, tuple[ModelId, str]] = {}
         self._found = FoundDescriptions(text_cache.root / ".found")
@@ -201,6 +204,7 @@ class ModelFiles:
         and load each layer when it has arrived. Raises as `path` does.
         """
         model_id, digest = placement.model_id, placement.model_digest
+        await self._wait_for_freeing()
         choose = _layers(start, end, placement.layer_count, rank, ranks)
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if self._exchange is None or (held is not None and held.card.digest == digest):
@@ -250,6 +254,24 @@ class ModelFiles:
             part = await self._fetch_pieces(info, needed, note, is_spare=True)
             await self._fetch_head(info, placement, end, part, is_spare=True)
 
+    async def free_layers(self, placement: Placement, layers: Collection[int]) -> None:
+        """Delete these layers from this node's part of the model, unless it is fetching. No seat here may have them."""
+        model_id, parts = placement.model_id, self._require_exchange().parts
+        async with self._freeing:
+            part = await trio.to_thread.run_sync(parts.find, model_id, placement.model_digest)
+            if part is None or part.root in self._unfreeable or self._transfers.has(model_id):
+                return
+            try:
+                if size_bytes := await trio.to_thread.run_sync(part.free, layers):
+                    log.info("freed %s of %s: no repair could use those layers", format_bytes(size_bytes), model_id)
+            except OSError as error:
+                log.info("the spare layers of %s cannot be freed: %s", model_id, error)
+                self._unfreeable.add(part.root)
+
+    async def _wait_for_freeing(self) -> None:
+        async with self._freeing:
+            pass
+
     async def _fetch_head(self, info: ModelInfo, placement: Placement, end: int, part: ModelPart, **how: bool) -> None:
         """Fetch what the placement's MTP head needs, if layers up to `end` are the last. A stage also runs without it."""
         if not placement.mtp or end != placement.layer_count:
@@ -269,6 +291,7 @@ class ModelFiles:
         info, start, end = request.info, request.start, request.end
         model_id, digest = info.card.model_id, info.card.digest
         exchange = self._require_exchange()
+        await self._wait_for_freeing()
         if source == self._node_id:
             stored = await trio.to_thread.run_sync(exchange.stored, model_id, digest)
             if stored is not None and not isinstance(stored, ModelPart):
@@ -280,7 +303,8 @@ class ModelFiles:
             if request.is_staged:
                 return await exchange.take_staged(request, source, self._reader(info, source), note)
             choose = partial(pieces_of_share, request)
-            await self._fetch_pieces(info, choose, note, for_rank=request.ranks > 1)
+            part = await self._fetch_pieces(info, choose, note, for_rank=request.ranks > 1)
+            await trio.to_thread.run_sync(lambda: part.claim(choose(part.index)))
             return ()
 
     async def text_directory(self, model_id: ModelId) -> Path:
@@ -328,6 +352,7 @@ class ModelFiles:
         for_rank: bool = False,
     ) -> ModelPart:
         """Fetch the chosen pieces that are missing here. See `PieceExchange.fetch`."""
+        await self._wait_for_freeing()
         exchange, holders, reader = self._require_exchange(), self._holders(info), self._reader(info)
         return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
@@ -419,18 +444,38 @@ class ModelFiles:
         return ModelChunk(await trio.to_thread.run_sync(self._exchange.read_chunk, request))
 
 
-async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int, int], Awaitable[None]]) -> None:
-    """Keep a second copy of each stage's files until cancelled, so that the loss of one node never takes the only copy.
+async def keep_spare_copies(
+    this_node: ThisNode,
+    copy: Callable[[Placement, int, int], Awaitable[None]],
+    missing: Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]] | None = None,
+) -> None:
+    """Keep a second copy of the files that a repair would need, until cancelled.
 
     A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the
     backup of each stage (`planning.replicas`) copies its files. If the stage's node is lost, the repair loads its layers
-    from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model.
+    from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model. `missing` returns the ranges to
+    copy; by default, all of each such stage.
     """
     retry_at: dict[tuple[str, int, int], float] = {}
     """When to try layers `[start, end)` of a model again, by its digest."""
 
-    async def cancel_at_pause(scope: trio.CancelScope) -> None:
-        await wait_until(lambda: this_node.own_card().paused, LOOK_SECONDS)
+    async def wanted(placement: Placement) -> Sequence[tuple[int, int]]:
+        if this_node.own_card().paused:
+            return ()
+        if missing:
+            return await missing(placement)
+        cards = this_node.mesh.topology().nodes
+        return await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards))
+
+    async def cancel_if_unwanted(scope: trio.CancelScope, placement: Placement, start: int, end: int) -> None:
+        while not this_node.own_card().paused:
+            await trio.sleep(LOOK_SECONDS)
+            is_wanted = any(first < end and start < last for first, last in await wanted(placement))
+            # An MTP head follows its layers.
+            if not is_wanted and not has_files(
+                this_node.mesh.topology().by_id[this_node.node_id], placement, start, end
+            ):
+                break
         scope.cancel()
 
     while True:
@@ -439,15 +484,14 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
             placement = instance.placement
             if instance.state != "ready":
                 continue
-            cards = this_node.mesh.topology().nodes
-            for start, end in await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards)):
+            for start, end in await wanted(placement):
                 layers = placement.model_digest, start, end
                 if trio.current_time() < retry_at.get(layers, 0.0) or this_node.own_card().paused:
                     continue
                 what = f"{format_layers([(start, end)])} of {placement.model_id}"
                 log.info("copying %s, to take them over if their node is lost", what)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(cancel_at_pause, nursery.cancel_scope)
+                    nursery.start_soon(cancel_if_unwanted, nursery.cancel_scope, placement, start, end)
                     try:
                         await copy(placement, start, end)
                     except (MeshinferError, OSError) as error:

@@ -20,11 +20,11 @@ from functools import partial
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.memory import seat_memory, with_usable
 from meshinfer.planning.repair import taken_over, with_warm_seats
-from meshinfer.planning.replicas import backup_node, uses_blocks
+from meshinfer.planning.replicas import backup_node, can_repair, uses_blocks
 from meshinfer.planning.shared_prefill import HEADROOM
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.instances import Instance, is_copy_of
@@ -33,7 +33,7 @@ from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.seat_effects import SeatEffect
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.power import Battery
-from meshinfer.topology.card import BackupReport
+from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat
 
@@ -47,6 +47,10 @@ NO_ROOM_SECONDS = 10.0
 BACK_OFF_SECONDS = 60.0
 """Delay after a standby has lost its memory or has failed. It doubles each time, up to `LONGEST_BACK_OFF_SECONDS`."""
 LONGEST_BACK_OFF_SECONDS = 3600.0
+REPAIR_LOOK_SECONDS = 5.0
+"""Interval between checks whether a seat could be repaired."""
+REPAIRABLE_SECONDS = 600.0
+"""A replica goes on for this long after that was last so, because other programs take and free memory all the time."""
 BATTERY_SECONDS = 30.0
 MAX_BACKUPS = 64
 """As many as a card can name."""
@@ -67,6 +71,13 @@ class Backup:
     is_serving: bool = True
     has_started: bool = False
     back_offs: int = 0
+    checked_at: float = -math.inf
+    repairable_at: float = -math.inf
+    """The last check at which the model would have fitted without the seat's machine."""
+
+    @property
+    def is_futile(self) -> bool:
+        return self.checked_at >= self.repairable_at + REPAIRABLE_SECONDS
 
     def is_for(self, placement: Placement, seat: Seat) -> bool:
         """Whether a standby of this seat would serve that one. The pool may have another size."""
@@ -109,6 +120,7 @@ def next_backups(
             found[key] = new = Backup(placement, instance.epoch, seat, usable, now, now + SETTLE_SECONDS)
             if (old := before.get(key)) and old.is_for(placement, seat):
                 new.not_before, new.has_started, new.back_offs = old.not_before, old.has_started, old.back_offs
+                new.checked_at, new.repairable_at = old.checked_at, old.repairable_at
     return dict(list(found.items())[:MAX_BACKUPS])
 
 
@@ -131,6 +143,8 @@ class Backups:
         self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
         self._battery_read_at = -math.inf
+        self.expected_cards: Callable[[ModelId], Sequence[NodeCard]] = lambda _: ()
+        """Returns the last cards of the absent nodes on whose return a model counts."""
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -155,6 +169,7 @@ class Backups:
                 is_loaded=key in standbys and standbys[key].is_warm,
                 uses_blocks=backup.uses_blocks,
                 placement=backup.placement if len(backup.placement.node_ids) == 1 else None,
+                is_futile=backup.is_futile,
             )
             for key, backup in sorted(self._backups.items(), key=lambda each: (each[0].instance_id, each[0].seat_index))
         )
@@ -192,10 +207,25 @@ class Backups:
         if not before and (not instances or len(topology.nodes) == 1):
             return
         after = await this_node.in_thread(partial(next_backups, before, this_node.node_id, instances, topology, now))
+        for backup in after.values():
+            if backup.is_serving and now >= backup.checked_at + REPAIR_LOOK_SECONDS:
+                await self._check_repair(backup, topology, now)
         self._backups = after
         own = (key for key, seat in self._ledger.standbys().items() if seat.role == "standby")
         outdated = [key for key in own if not (key in after and after[key].has_started)]
         await self._end(outdated, "this node is no longer its backup")
+
+    async def _check_repair(self, backup: Backup, topology: Topology, now: float) -> None:
+        this_node, placement = self._this_node, backup.placement
+        backup.checked_at = now
+        try:
+            card = (await this_node.model_cards.get(placement.model_id)).card
+        except MeshinferError:  # its nodes do not reply
+            return
+        nodes = topology.nodes, self.expected_cards(placement.model_id)
+        chunk_tokens = this_node.settings.prefill_chunk_tokens
+        if await this_node.in_thread(partial(can_repair, placement, backup.seat, card, *nodes, chunk_tokens)):
+            backup.repairable_at = now
 
     async def _follow_battery(self) -> None:
         now, own = trio.current_time(), self._this_node.own_card()

@@ -42,7 +42,7 @@ _READ, _WRITE, _DELETE, _READ_ATTRIBUTES = 0x80000000, 0x40000000, 0x10000, 0x80
 _SHARE_ALL, _OPEN_EXISTING = 7, 3
 _ALSO_DIRECTORIES, _OPEN_REPARSE_POINT = 0x02000000, 0x00200000
 _BASIC_INFO, _STANDARD_INFO, _END_OF_FILE_INFO = 0, 1, 6
-_SET_SPARSE = 0x900C4
+_SET_SPARSE, _SET_ZERO_DATA = 0x900C4, 0x980C8
 _EXCLUSIVE = 2
 _LOCKED_BYTE = 2**62
 _MOST_AT_ONCE = 2**24
@@ -167,6 +167,11 @@ def set_size(descriptor: int, size_bytes: int) -> None:
         _control(handle, _SET_SPARSE, None, 0, None, 0, ctypes.byref(_DWORD()), None)
     if size_bytes != before:  # a runner may have mapped the file
         _require(_set_info(handle, _END_OF_FILE_INFO, ctypes.byref(ctypes.c_int64(size_bytes)), 8))
+
+
+def punch_hole(descriptor: int, start: int, end: int) -> None:
+    handle, span = msvcrt.get_osfhandle(descriptor), (ctypes.c_int64 * 2)(start, end)
+    _require(_control(handle, _SET_ZERO_DATA, span, 16, None, 0, ctypes.byref(_DWORD()), None))
 
 
 def sync(path: Path) -> None:

@@ -14,7 +14,7 @@ from meshinfer.base import threads
 from meshinfer.base.errors import CorruptModel, MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.models.parts import ModelPart
+from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.stored_pieces import read_stored_ranges
@@ -91,6 +91,28 @@ async def test_a_killed_fetch_continues_where_it_was(nodes: dict[NodeId, Node]) 
     del nodes[anna.node_id]
     assert (await again.fetch(info, 0, 1)).layers() == ((0, 1),)
     assert known.missing(known.index.pieces, ProgressObserver()) != []
+
+
+@pytest.mark.not_wine("punching holes is untried there")
+async def test_a_freed_layer_gives_its_space_back_and_can_be_fetched_again(nodes: dict[NodeId, Node]) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    before = disk_bytes(part.files)
+    assert part.free([0]) == 4 * 512 * 1024
+    assert disk_bytes(part.files) < 0.6 * before
+    assert [each.layers for each in PartStore(ben.parts.root.parent).announced_parts()] == [((1, 2),)]
+    await ben.fetch(info_of(anna), 0, 1)
+    assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
+
+
+async def test_pulled_layers_are_not_freed(nodes: dict[NodeId, Node], tmp_path: Path) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    part.claim(part.index.needed_by(0, 1, 2))
+    assert part.free([0]) == 0
+    part.provide("model.safetensors", tmp_path / "whole")
+    assert part.free([1]) == 0
+    assert part.layers() == ((0, 2),)
 
 
 def damage_last_layer(directory: Path) -> None:

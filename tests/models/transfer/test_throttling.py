@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
-from meshinfer.models.transfer.throttling import LINGER_SECONDS, RightOfWay
+from meshinfer.models.transfer.throttling import LINGER_SECONDS, TRICKLE_SHARE, RightOfWay
 from meshinfer.testing.cards import node_card
-from meshinfer.topology.card import NodeCard, SeatReport, SeatState
+from meshinfer.topology.card import NodeCard, SeatReport, SeatState, TransferReport
 from meshinfer.topology.placement import Placement, Seat
 
 SERVED, OTHER, DRAFT = ModelId("served"), ModelId("other"), ModelId("draft")
@@ -55,3 +55,9 @@ def test_a_session_counts_before_the_card_shows_it() -> None:
     right = RightOfWay()
     right.note_session(IDLE.node_id, now=0.0)
     assert right.gives_way(OTHER, IDLE, [], now=0.0)
+
+
+def test_spare_copies_share_one_budget_and_trickle_during_answers() -> None:
+    copying = node_card("copying", transfers=(TransferReport(SERVED, "fetching", 0, 9, 1),))
+    assert [RightOfWay().spare_share(SERVED, [copying] * count, 0.0) for count in (1, 2)] == [0.25, 0.125]
+    assert RightOfWay().spare_share(SERVED, [copying, ANSWERING], 0.0) == TRICKLE_SHARE
