@@ -7,24 +7,27 @@ files, and disks take no time. So this tests policies; it cannot test the cost m
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.caches.blocks import BlockName
+from meshinfer.caches.blocks import BlockName, KvBlock
+from meshinfer.caches.store import BlockStore
+from meshinfer.engine.interface import CacheSize
 from meshinfer.models.transfer.blocks import Batch, BlockOutcome
 from meshinfer.planning.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.measured import node_rates
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
+from meshinfer.testing.clocks import shared_time
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
@@ -78,6 +81,16 @@ class TimedResponse:
     seconds: float = 0.0
 
 
+class _WatchedStore(BlockStore):
+    def __init__(self, on_put: Callable[[KvBlock], None]) -> None:
+        super().__init__(None, shared_time)
+        self._on_put = on_put
+
+    def put(self, block: KvBlock, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
+        self._on_put(block)
+        return super().put(block, used_at, cleared_at=cleared_at)
+
+
 class TimedMesh(Cluster):
     """One agent for each of `laptops`."""
 
@@ -88,6 +101,12 @@ class TimedMesh(Cluster):
         self.workload = Workload(8192, 4)
         self._work, self._speeds = model_work(model, Arithmetic.AS_STORED), dict[NodeId, NodeSpeed]()
         self._ports = defaultdict[object, trio.StrictFIFOLock](trio.StrictFIFOLock)
+        self.urgent_bytes = self.background_bytes = 0.0
+        """Sent between nodes at full speed, and paced."""
+        self.block_bytes, self.state_bytes = Counter[NodeId](), Counter[NodeId]()
+        """Written to each node's disk: blocks without a state, and with one."""
+        self.fetches_batches = False
+        """Whether a fetch brings all its blocks, not only the first. Long conversations are then simulated much faster."""
         self._texts = random.Random(1)  # noqa: S311 - a simulation replays
         super().__init__(
             random.Random(1),  # noqa: S311
@@ -101,7 +120,7 @@ class TimedMesh(Cluster):
         self.fabric.step_seconds = self._step_seconds
 
     @asynccontextmanager
-    async def serving(self) -> AsyncGenerator[TimedMesh]:
+    async def serving(self) -> AsyncGenerator[Self]:
         """All links are measured, a first request has loaded the model, and standbys are loaded."""
         async with self.running(len(self.laptops)):
             await trio.sleep(10)
@@ -155,11 +174,12 @@ class TimedMesh(Cluster):
         fetch, list_blocks = exchange.fetch, exchange.list_blocks
 
         async def timed_fetch(node_id: NodeId, batch: Batch, network_share: float) -> tuple[BlockOutcome, ...]:
-            first = batch.blocks[0]
-            await self._occupy(
-                node_id, node.node_id, self._block_bytes(first.part.name, first.part.layers), network_share
-            )
-            return await fetch(node_id, replace(batch, blocks=(first,)), network_share)
+            outcomes: list[BlockOutcome] = []
+            for each in batch.blocks if self.fetches_batches else batch.blocks[:1]:
+                size_bytes = self._block_bytes(each.part.name, each.part.layers)
+                await self._occupy(node_id, node.node_id, size_bytes, network_share)
+                outcomes += await fetch(node_id, replace(batch, blocks=(each,)), network_share)
+            return tuple(outcomes)
 
         async def with_sizes(node_id: NodeId, request: ListBlocks, timeout_seconds: float) -> BlockList:
             listed = await list_blocks(node_id, request, timeout_seconds)
@@ -187,9 +207,24 @@ class TimedMesh(Cluster):
         tokens, context = sum(count for *_, count in control.rows), max(at + count / 2 for _, at, count in control.rows)
         return (decode_time if control.samples else prefill_time)(self._work, stage, tokens, context).seconds
 
+    def cache_sizes(self, layers: range) -> list[CacheSize]:
+        cards = self.model.layers[layers.start : layers.stop]
+        return [
+            CacheSize(2 * each.kv_elements_per_token, each.kv_tokens_limit, 4 * each.state_elements) for each in cards
+        ]
+
     def _block_bytes(self, name: BlockName, layers: range) -> int:
-        elements = (name.end - name.start) * sum(self.model.layers[at].kv_elements_per_token for at in layers)
-        return 2 * elements + name.with_state * self.model.state_bytes(layers.start, layers.stop)
+        sizes = self.cache_sizes(layers)
+        state_bytes = sum(each.state_bytes + each.window_tokens * each.token_bytes for each in sizes)
+        token_bytes = sum(each.token_bytes for each in sizes if not each.window_tokens)
+        return (name.end - name.start) * token_bytes + name.with_state * state_bytes
+
+    def _new_store(self, node_id: NodeId) -> BlockStore:
+        def count(block: KvBlock) -> None:
+            written = self.state_bytes if block.name.with_state else self.block_bytes
+            written[node_id] += self._block_bytes(block.name, block.layers)
+
+        return _WatchedStore(count)
 
     async def _transmit(self, source: NodeId, target: NodeId, message: object) -> None:
         tokens = 0
@@ -200,7 +235,13 @@ class TimedMesh(Cluster):
         await self._occupy(source, target, tokens * self._work.hop_bytes_per_token)
 
     async def _occupy(self, source: NodeId, target: NodeId, size_bytes: float, share: float = 1.0) -> None:
-        while size_bytes > 0 and source != target:
+        if source == target:
+            return
+        if share < 1:
+            self.background_bytes += size_bytes
+        else:
+            self.urgent_bytes += size_bytes
+        while size_bytes > 0:
             rate = self.lan.mbit * 1e6 / 8
             seconds, size_bytes = min(size_bytes / rate, _SLICE_SECONDS), size_bytes - rate * _SLICE_SECONDS
             if seconds < _SLICE_SECONDS / 10:  # a few packets pass between those of a transfer

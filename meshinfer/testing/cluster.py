@@ -188,7 +188,7 @@ class Cluster:
         transport = self.network.add(name, earlier[-1].transport.addresses() if earlier else ())
         others = dialable or self.nodes
         seeds = others[0].transport.addresses() if others else ()
-        self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
+        self.fabric.block_stores.setdefault(transport.node_id, self._new_store(transport.node_id))
         card = replace(
             node_card(name, self._memory_bytes, holds=()),
             node_id=transport.node_id,
@@ -215,6 +215,10 @@ class Cluster:
         with node.clocks.worn():
             await self._nursery.start(self._run, node)
         return node
+
+    def _new_store(self, node_id: NodeId) -> BlockStore:
+        del node_id
+        return BlockStore(None, shared_time)
 
     async def restart(self, node: SimNode) -> SimNode:
         """Start a killed node again, with the same home and name."""

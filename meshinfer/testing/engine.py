@@ -25,7 +25,7 @@ import trio
 from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.caches.store import BlockStore
-from meshinfer.engine.interface import Sampler
+from meshinfer.engine.interface import CacheSize, Sampler
 from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
@@ -126,6 +126,10 @@ class FakeFabric:
         """Factors on the duration of steps on throttled nodes."""
         self.step_seconds: Callable[[NodeId, range, StepControl], float] | None = None
         """The duration of a step on these layers, in place of `speed`."""
+        self.seat_seconds: Callable[[LoadSeat, range, StepControl], float] | None = None
+        """The same for durations that depend on the placement."""
+        self.cache_sizes: Callable[[range], Sequence[CacheSize]] | None = None
+        """The sizes that a stage with these layers reports, in place of the exact engine's."""
         self.recurrent_models: set[str] = set()
         """Ids of the models whose caches cannot be truncated."""
         self.sampler: Sampler | None = None
@@ -444,6 +448,9 @@ class FakeRunner:
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
         self._stage.sampler = self._fabric.sampler or self._stage.sampler
+        if self._fabric.cache_sizes:
+            seat = load.placement.seats[load.seat_index]
+            self._stage.cache_sizes = self._fabric.cache_sizes(range(seat.start, seat.end))
         self._stage.spend_on_layers = lambda layers, position, tokens: self._spend(
             load, layers, StepControl(rows=((0, position, tokens),)), tokens
         )
@@ -475,10 +482,11 @@ class FakeRunner:
             if prompt_tokens
             else fabric.speed.step_seconds
         )
-        if fabric.step_seconds:
-            seconds = fabric.step_seconds(
-                self.node_id, layers, replace(control, rows=control.rows or ((0, 0, prompt_tokens),))
-            )
+        control = control if control.rows else replace(control, rows=((0, 0, prompt_tokens),))
+        if fabric.seat_seconds:
+            seconds = fabric.seat_seconds(load, layers, control)
+        elif fabric.step_seconds:
+            seconds = fabric.step_seconds(self.node_id, layers, control)
         self._thread.sleep(fabric.slowdowns.get(self.node_id, 1.0) * seconds)
 
     def _compute(self, load: LoadSeat, control: StepControl, prompt_tokens: int) -> None:

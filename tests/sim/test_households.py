@@ -1,0 +1,75 @@
+"""Models of real sizes on home networks: what a coding agent's conversation moves, sends and writes."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from meshinfer.testing.witness import run_repeatably
+from meshinfer_testing.households import HOUSEHOLDS, Household
+from meshinfer_testing.timed_mesh import SimLan
+from tests import slow_except
+
+SPARE_GB = {"Qwen3.6-35B-A3B": 0, "gpt-oss-120b": 25, "DeepSeek-V4-Flash": 0, "Qwen3.6-27B": 16, "Llama-70B": 25}
+"""At most. Two households can spare no machine, and two others cannot spare their largest."""
+
+
+def converse(name: str, first_tokens: int, turn_tokens: int, turns: int) -> Household:
+    """Check the bounds on what is moved, sent and written."""
+    mesh = Household(name)
+
+    async def run() -> None:
+        async with mesh.serving():
+            began = trio.current_time()
+            await mesh.turn(first_tokens, 4)
+            for _ in range(turns):
+                await mesh.turn(turn_tokens, 4)
+                assert len(mesh.conversation) > 64_000 or not mesh.moved_bytes()
+            seconds, tokens, model = trio.current_time() - began, len(mesh.conversation), mesh.model
+            assert mesh.spare_bytes() <= SPARE_GB[name] * 1e9
+            assert bool(mesh.spare_bytes()) == bool(SPARE_GB[name])
+        sizes = mesh.cache_sizes(range(model.layer_count))
+        kv_bytes = tokens * sum(each.token_bytes for each in sizes if not each.window_tokens)
+        assert mesh.background_bytes <= 0.27 * seconds * mesh.lan.mbit * 1e6 / 8
+        # The budget may be overdrawn by two states, which counts in a run of a minute.
+        overdraft_bytes = 2 * model.state_bytes(0, model.layer_count)
+        assert max(mesh.state_bytes.values(), default=0) <= 20e9 * seconds / 3600 + overdraft_bytes
+        if not mesh.moved_bytes():
+            hops = len(mesh.placements[-1].seats) - 1
+            assert mesh.urgent_bytes <= 1.05 * hops * tokens * 4 * model.activation_elements_per_token
+            assert bool(mesh.background_bytes) == bool(SPARE_GB[name])
+            assert mesh.block_bytes.total() <= (2.1 if SPARE_GB[name] else 1.05) * kv_bytes
+
+    run_repeatably(run, 1)
+    return mesh
+
+
+@pytest.mark.parametrize("name", HOUSEHOLDS)
+def test_outgrowing_the_first_pool_moves_no_layer(name: str) -> None:
+    converse(name, 16_000, 1000, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", HOUSEHOLDS)
+def test_64_000_tokens_move_no_layer(name: str) -> None:
+    converse(name, 30_000, 8480, 4)
+
+
+@pytest.mark.parametrize("name", slow_except(["Qwen3.6-35B-A3B", "DeepSeek-V4-Flash"], ["Qwen3.6-35B-A3B"]))
+def test_128_000_tokens_move_few_layers(name: str) -> None:
+    mesh = converse(name, 31_000, 32_400, 3)
+    assert mesh.moved_bytes() <= 2e9
+    assert len({each.node_ids for each in mesh.placements}) == 1
+
+
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["Qwen3.6-27B"]))
+def test_replicas_leave_a_slow_link_to_the_prefill(name: str) -> None:
+    seconds: list[float] = []
+
+    async def run() -> None:
+        for disk_cache in (True, False):
+            async with Household(name, SimLan(30, 0.005), disk_cache=disk_cache).serving() as mesh:
+                seconds.append((await mesh.turn(4000, 1)).first_seconds)
+
+    run_repeatably(run, 1)
+    assert 0.9 * seconds[0] <= seconds[1]
