@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 import trio
@@ -46,7 +47,8 @@ class Keeper:
 
 @asynccontextmanager
 async def needing_two_of(count: int) -> AsyncGenerator[tuple[TimedMesh, Keeper]]:
-    mesh = TimedMesh([SimLaptop(memory_bytes=7 * GIB // 2)] * count, node_wait_seconds=30.0)
+    model = replace(DENSE, max_context_tokens=512)  # room for a long context would take a third node
+    mesh = TimedMesh([SimLaptop(memory_bytes=7 * GIB // 2)] * count, model=model, node_wait_seconds=30.0)
     mesh.workload = Workload(512, 1)
     async with mesh.serving():
         await mesh.respond(mesh.text(200), 1)
