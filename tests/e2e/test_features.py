@@ -122,7 +122,7 @@ def test_the_pool_grows_for_a_long_prompt_and_is_remembered(mesh: LocalMesh, tmp
 def test_a_split_model_grows_in_the_same_runners(mesh: LocalMesh, tmp_path: Path, engine: str) -> None:
     file = write_predicting_gguf(tmp_path / "gguf", "llama") / "model.gguf"
     model = add(mesh, file.rename(tmp_path / f"growing-{engine}.gguf"))
-    mesh.place("alpha", 1, 64, LAYERS, model_id=model, engine=engine)
+    mesh.place("alpha", 2, 64, LAYERS, model_id=model, engine=engine)
 
     def runners() -> list[int]:
         return [each["pid"] for name in LAYERS for each in mesh.runners(name)]
