@@ -18,7 +18,7 @@ from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
 from meshinfer.cli.mesh_texts import lost_already, lost_with, name_of, remark_lines, round_trip, short, versions
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
-from meshinfer.cli.progress import transfer_text, waiting_text
+from meshinfer.cli.progress import load_text, transfer_text, waiting_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -219,7 +219,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         (placement["model_id"], "bold"),
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
-        "" if state in {"ready", "broken", "waiting"} else f" {instance['progress']:.0%}",
+        "" if state in {"ready", "broken", "waiting"} else f" {load_text(instance)}",
         (f"  {about}{named}", "dim"),
     )
     rows: list[RenderableType] = [heading]

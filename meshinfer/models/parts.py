@@ -304,7 +304,9 @@ class ModelPart:
             write_atomically(self.root / "pulled", bits_of(numbers, len(self.index.pieces)), make_directory=False)
 
     def _pulled(self) -> frozenset[int]:
-        return numbers_in(_read_or_empty(self.root / "pulled"), len(self.index.pieces))
+        """Earlier releases kept no record, so all of their pieces count."""
+        path = self.root / "pulled"
+        return numbers_in(_read_or_empty(path), len(self.index.pieces)) if path.exists() else self.held
 
     def free(self, layers: Collection[int]) -> int:
         """Turn these layers into holes, and return their size. Nothing may load or fetch them meanwhile.
@@ -430,6 +432,8 @@ class PartStore:
                 if is_new:  # on a disk without holes, such as exFAT, the files have filled it
                     remove_tree(root, ignore_errors=True)
                 raise
+            if is_new:
+                (root / "pulled").touch()
             write_description(root / "index", info, index)
         with self._lock:
             part = self._open[root] = ModelPart(root, info, index, is_new=is_new)

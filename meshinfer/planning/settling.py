@@ -106,7 +106,12 @@ def _explained(query: PlanQuery, chosen: Plan, others: list[Plan], room: int, *,
 
 def _choice(query: PlanQuery, fastest: Plan, settling: Settling, needed_tokens: int) -> tuple[Plan | None, bool]:
     """The plan to place, and whether it continues the previous placement."""
-    previous = None if settling.is_for_speed else settling.previous
+    previous = settling.previous
+    if previous and settling.is_for_speed:
+        running = checked(query, previous)
+        if running and not worth_moving(running.objective_seconds, fastest.objective_seconds):
+            return fastest, False  # nothing will move, and a busy instance is checked every 20 s
+        previous = None
     nearest = previous and _nearest(query, previous, fastest.placement)
     if previous and settling.keeps_order:
         return nearest, True

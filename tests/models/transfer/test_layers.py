@@ -115,6 +115,13 @@ async def test_pulled_layers_are_not_freed(nodes: dict[NodeId, Node], tmp_path: 
     assert part.layers() == ((0, 2),)
 
 
+async def test_layers_of_an_earlier_release_are_not_freed(nodes: dict[NodeId, Node]) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    (part.root / "pulled").unlink()
+    assert part.free([0]) == 0
+
+
 def damage_last_layer(directory: Path) -> None:
     with (directory / "model.safetensors").open("r+b") as file:
         file.seek(-100, os.SEEK_END)
