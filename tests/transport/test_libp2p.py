@@ -22,6 +22,7 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.crypto.rsa import create_new_key_pair as create_rsa_key_pair
 from libp2p.custom_types import TProtocol
 from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.exceptions import StreamEOF, StreamError
 from libp2p.peer.id import ID
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
@@ -34,7 +35,7 @@ from meshinfer.system.async_processes import start_child
 from meshinfer.system.privacy import make_private
 from meshinfer.transport import addresses
 from meshinfer.transport.addresses import dialable_hosts, format_address, parse_address
-from meshinfer.transport.base import KeyCopied, PeerConnected, PeerDisconnected
+from meshinfer.transport.base import GossipReceived, KeyCopied, PeerConnected, PeerDisconnected
 from meshinfer.transport.home_lock import one_agent
 from meshinfer.transport.libp2p import hardening
 from meshinfer.transport.libp2p.connections import CountedTcp
@@ -657,3 +658,22 @@ async def test_both_holders_of_a_copied_key_detect_each_other(nodes: Nodes):
         assert await next_event(copy, KeyCopied) == KeyCopied(one.addresses()[0])
         assert await next_event(one, KeyCopied) == KeyCopied(copy.addresses()[0])
         nursery.cancel_scope.cancel()
+
+
+async def test_a_peer_can_be_dialled_again_after_a_close_that_timed_out(nodes: Nodes, monkeypatch):
+    """On starved cores, libp2p's cleanup outlasts our time limit, and reporting the disconnect is its last step."""
+    one, other = await nodes.start("one"), await nodes.start("other")
+    await connect(one, other)
+    with monkeypatch.context() as patch:
+        patch.setattr(SwarmConn, "_cleanup", lambda _: trio.Event().wait())
+        await one.disconnect(other.node_id)
+        for each in (one, other):
+            await next_event(each, PeerDisconnected)
+    await connect(one, other)
+    assert await one.call(other.node_id, "echo", b"again", PATIENCE_SECONDS) == b"again"
+    heard = None
+    with trio.fail_after(PATIENCE_SECONDS):
+        while heard is None:  # gossip is lost until the subscriptions are exchanged
+            await one.publish(b"news")
+            with trio.move_on_after(0.1):
+                heard = await next_event(other, GossipReceived)

@@ -29,6 +29,7 @@ from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 from libp2p.network.config import ConnectionConfig, RetryConfig
+from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.swarm import Swarm
 from libp2p.peer.id import ID
 from libp2p.peer.peerstore import PeerStore
@@ -86,6 +87,8 @@ GOSSIP_EVENTS = 256
 """Buffered gossip events. Further gossip is dropped and counted; it would be stale by the time it is read."""
 PEER_EVENTS = 1024
 """Additional buffer for peers that connect and disconnect. When it is full, new connections wait for the reader."""
+CLEANUP_SECONDS = 1.0
+"""How long libp2p may take to report a closed connection; usually 0.1 s. Raising it delays the next dial on a busy machine."""
 OPEN_STREAM_SECONDS = 5
 """Opening a stream takes two round trips; a connection on which it takes longer than this is dead."""
 
@@ -343,8 +346,21 @@ class Libp2pTransport:
             return
         connections = self._connected.setdefault(peer, set())
         connections.add(conn)
+        if self._nursery is not None and isinstance(conn, SwarmConn):
+            self._nursery.start_soon(self._ensure_close_is_reported, peer, conn)
         if len(connections) == 1:
             await self._emit(PeerConnected(peer))
+
+    async def _ensure_close_is_reported(self, peer: NodeId, conn: SwarmConn) -> None:
+        """libp2p reports a close at the end of its cleanup, which a timeout cancels on starved cores.
+
+        The peer would then count as connected forever, and never be dialled again.
+        """
+        await conn.event_closed.wait()
+        await trio.sleep(CLEANUP_SECONDS)
+        if conn in self._connected.get(peer, ()):
+            self._swarm.remove_conn(conn)
+            await self._swarm.notify_disconnected(conn)
 
     async def connection_closed(self, conn: INetConn) -> None:
         peer = node_id_of(conn.muxed_conn.peer_id)
