@@ -245,7 +245,7 @@ class Answering:
         request, attempts = self.request, self.attempts
         tokens = min(attempts.tokens, instance.placement.pool_tokens)
         channels = await self.channels.get(instance)
-        attempts.is_at_pool_end, outcome = False, None
+        attempts.is_at_pool_end = has_ended = False
         try:
             records = channels.open(self._session(instance, tokens), request.grammar, request.image_files)
             attempts.has_begun = True
@@ -253,8 +253,9 @@ class Answering:
                 text = "request %s: its session is reopened in epoch %d of the instance"
                 log.info(text, request.session_id, instance.epoch)
             outcome = await self._relay(records, channels)
+            has_ended = outcome is not AttemptOutcome.HELPERS_IDLE
         finally:
-            channels.end(request.session_id, cancel=outcome not in (AttemptOutcome.STOP, AttemptOutcome.LENGTH))
+            channels.end(request.session_id, cancel=not has_ended)
             self._remember_prefix(instance)
         if outcome is AttemptOutcome.LENGTH and tokens < attempts.tokens:
             attempts.filled_pool()
