@@ -114,7 +114,7 @@ async def run_agent(
     Args:
         settings: of this agent.
         on_step: called with a description of each step of the start, which takes seconds.
-        on_started: called when the agent serves.
+        on_started: called when the agent serves, and again if it has had to take a new identity.
         on_change: called then, after each change, and every few seconds, with the topology and the nodes that have left
             on purpose.
         further: set if another agent has started this one for a further GPU.
@@ -135,36 +135,53 @@ async def run_agent(
     with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:
         certificate = await trio.to_thread.run_sync(ApiCertificate.of, settings)
         setup = await AgentSetup.measure(settings, on_step, further)
-        agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
-        mesh = agent.network.mesh
-        async with trio.open_nursery() as outer:
-            outer.start_soon(_set_when_cancelled, agent.asked_to_leave, name="asked to leave")
-            async with trio.open_nursery() as nursery:
-                on_step("opening the network")
-                await _start_services(agent, nursery)
-                if setup.other_gpus:
-                    on_step("starting the other GPUs")
-                    await _start_further_nodes(agent, nursery)
-                await agent.hardware.devices.wait_until_listed()
-                async with trio.open_nursery() as http:
-                    close = trio.Event()
-                    urls = await _start_api(agent, http, listener, close, certificate)
-                    await trio.to_thread.run_sync(remember, settings.home, setup.membership)
-                    # What exists now stays: each full garbage collection would stop the event loop for 40 ms longer.
-                    gc.freeze()
-                    nursery.start_soon(collect_when_calm, name="garbage")
-                    on_started(_started(agent, *urls))
-                    await _start_tokenizers(agent, nursery)
-                    if on_change is not None:
-                        nursery.start_soon(_report_changes, mesh, on_change, name="changes")
-                    # Until here, cancelling ends the agent at once. From here on it only starts the departure: the
-                    # services keep running while seats are handed over, responses end and the departure is announced.
-                    nursery.cancel_scope.shield = True
-                    await agent.asked_to_leave.wait()
-                    await _leave(agent.serving, mesh, setup.name, patience)
-                    close.set()  # the HTTP server first sends the rest of the last responses
-                nursery.cancel_scope.cancel()
-            outer.cancel_scope.cancel()
+        while True:
+            agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
+            with listener.dup() as own_listener:  # the port stays open, so clients only wait for a second start
+                await _run_until_left(agent, own_listener, certificate, on_step, on_started, on_change, patience)
+            if not agent.is_identity_spent:
+                return
+            setup = await setup.with_new_identity()
+
+
+async def _run_until_left(
+    agent: AgentParts,
+    listener: socket.socket,
+    certificate: ApiCertificate | None,
+    on_step: Callable[[str], None],
+    on_started: Callable[[Started], None],
+    on_change: Callable[[Topology, frozenset[NodeId]], None] | None,
+    patience: trio.CancelScope | None,
+) -> None:
+    setup, settings, mesh = agent.setup, agent.setup.settings, agent.network.mesh
+    async with trio.open_nursery() as outer:
+        outer.start_soon(_set_when_cancelled, agent.asked_to_leave, name="asked to leave")
+        async with trio.open_nursery() as nursery:
+            on_step("opening the network")
+            await _start_services(agent, nursery)
+            if setup.other_gpus:
+                on_step("starting the other GPUs")
+                await _start_further_nodes(agent, nursery)
+            await agent.hardware.devices.wait_until_listed()
+            async with trio.open_nursery() as http:
+                close = trio.Event()
+                urls = await _start_api(agent, http, listener, close, certificate)
+                await trio.to_thread.run_sync(remember, settings.home, setup.membership)
+                # What exists now stays: each full garbage collection would stop the event loop for 40 ms longer.
+                gc.freeze()
+                nursery.start_soon(collect_when_calm, name="garbage")
+                on_started(_started(agent, *urls))
+                await _start_tokenizers(agent, nursery)
+                if on_change is not None:
+                    nursery.start_soon(_report_changes, mesh, on_change, name="changes")
+                # Until here, cancelling ends the agent at once. From here on it only starts the departure: the
+                # services keep running while seats are handed over, responses end and the departure is announced.
+                nursery.cancel_scope.shield = True
+                await agent.asked_to_leave.wait()
+                await _leave(agent.serving, mesh, setup.name, patience)
+                close.set()  # the HTTP server first sends the rest of the last responses
+            nursery.cancel_scope.cancel()
+        outer.cancel_scope.cancel()
 
 
 async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:

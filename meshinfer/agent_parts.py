@@ -5,6 +5,7 @@ home and mesh key ─► transport (libp2p) ─► mesh (membership) ─► serv
 
 from __future__ import annotations
 
+import logging
 import random
 import socket
 from collections.abc import Callable, Collection
@@ -54,14 +55,17 @@ from meshinfer.text.text_process import TextProcesses
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.keyring import Keyring
+from meshinfer.transport.libp2p.identity import replace_identity
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
-from meshinfer.transport.mesh_key import OwnMesh, load_or_make
+from meshinfer.transport.mesh_key import OwnMesh, load_or_make, store_removal, stored_removal
 from meshinfer.transport.origin_channel import open_origin_channel
 from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.router import Router
 from meshinfer.transport.shared_port import SharedPort
 from meshinfer.wire.messages import HubModel, ModelInfo
 from meshinfer.wire.roster import Roster, RosterEntry
+
+log = logging.getLogger(__name__)
 
 DIAL_SECONDS = 4.5
 """Time limit for opening a channel to a runner: the search for a route and the TLS handshake on the slowest usable link."""
@@ -87,9 +91,7 @@ class AgentSetup:
         cls, settings: Settings, on_step: Callable[[str], None], further: FurtherNode | None
     ) -> AgentSetup:
         """Read the mesh key and choose the device. The caller holds the lock on the home."""
-        membership = await trio.to_thread.run_sync(
-            partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
-        )
+        membership = await trio.to_thread.run_sync(_membership, settings)
         on_step("measuring this machine")
         on_any_device, machine, other_gpus = await take_device(settings, measure_with, warn_of_unused, further)
         return cls(
@@ -103,10 +105,26 @@ class AgentSetup:
             further=further,
         )
 
+    async def with_new_identity(self) -> AgentSetup:
+        """Replace the home's identity, which the mesh has removed."""
+        membership = await trio.to_thread.run_sync(partial(_membership, self.settings, is_identity_spent=True))
+        return replace(self, membership=membership)
+
     @property
     def join_code(self) -> str | None:
         """None: the mesh is open."""
         return self.membership.code.reveal() if self.membership.code else None
+
+
+def _membership(settings: Settings, *, is_identity_spent: bool = False) -> OwnMesh:
+    """The mesh of this start. A removed laptop that has joined with another code gets a new identity. Blocks."""
+    own = load_or_make(settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
+    removal = stored_removal(settings.home) if own.code else None
+    if is_identity_spent or (removal and not removal.is_from((own.key, *own.earlier_keys))):
+        log.info("This laptop was removed before, so it joins with a new identity. Its models and settings stay.")
+        replace_identity(settings.home)
+        store_removal(settings.home, None)
+    return own
 
 
 class AgentNetwork:
@@ -199,6 +217,8 @@ class AgentParts:
     ) -> None:
         self.setup = setup
         self.asked_to_leave = trio.Event()
+        self.is_identity_spent = False
+        """It leaves in order to start again with a new identity."""
         settings, further = setup.settings, setup.further
 
         models_home = further.main_home if further else settings.home
@@ -206,6 +226,7 @@ class AgentParts:
         self.parts = parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
         self.network = network = AgentNetwork(setup, store, parts)
         transport, mesh = network.transport, network.mesh
+        network.keyring.on_spent_identity = self._leave_for_new_identity
 
         cards = ModelCards(
             transport, mesh.call, mesh.topology, store.info, settings.call_timeout_seconds, self._part_info
@@ -270,6 +291,10 @@ class AgentParts:
     def is_working(self) -> bool:
         """Whether this node serves a request, loads a model, or sends or receives its files."""
         return self.serving.is_working() or self.network.pieces.is_running or bool(self.transfers.reports())
+
+    def _leave_for_new_identity(self) -> None:
+        self.is_identity_spent |= not self.asked_to_leave.is_set()
+        self.asked_to_leave.set()
 
     def _part_info(self, model_id: ModelId) -> ModelInfo | None:
         part = self.parts.find(model_id)

@@ -17,6 +17,7 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import filelock
@@ -165,11 +166,15 @@ def restart_agent(home: Path, *, keeps_port: bool = False) -> str:
 
 def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> list[str]:
     """The names of the other nodes, as soon as a new agent has found one. Empty after `seconds` without any."""
-    deadline, own = time.monotonic() + seconds, get(url, api_key, "/node_id")
+    deadline, nodes, own = time.monotonic() + seconds, dict[str, Any](), get(url, api_key, "/node_id")
     with err.status("looking for other laptops …"):
-        while len(nodes := get(url, api_key, "/topology")["nodes"]) < 2 and time.monotonic() < deadline:
+        while True:
+            with suppress(MeshinferError):  # a removed laptop's agent starts again, with a new id
+                nodes, own = get(url, api_key, "/topology")["nodes"], get(url, api_key, "/node_id")
+            if len(nodes) > 1 or time.monotonic() >= deadline:
+                break
             time.sleep(_POLL_SECONDS)
-    return [printable(node["name"]) for node_id, node in nodes.items() if node_id != own]
+    return [printable(node["name"]) for node_id, node in nodes.items() if node_id != own and len(nodes) > 1]
 
 
 def is_busy(home: Path) -> bool:

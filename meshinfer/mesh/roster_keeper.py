@@ -23,7 +23,15 @@ from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.topology.card import NodeCard
 from meshinfer.transport.base import Transport
 from meshinfer.transport.keyring import CATCH_UP_SECONDS, Keyring
-from meshinfer.transport.mesh_key import MeshKey, key_of, new_join_code, store_roster
+from meshinfer.transport.mesh_key import (
+    MeshKey,
+    OwnRemoval,
+    key_of,
+    new_join_code,
+    store_removal,
+    store_roster,
+    stored_removal,
+)
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Roster, RosterEntry
 
@@ -48,7 +56,8 @@ class RosterKeeper:
         self.on_removal: Callable[[frozenset[NodeId]], None] = lambda _nodes: None
         """Called with the nodes that are no members any more."""
         self.on_warning: Callable[[str], None] = lambda _text: None
-        self._removed_by: NodeId | None = None
+        removal = self._stored_removal = stored_removal(home)
+        self._removal = removal if removal and removal.is_from(map(key_of, roster.codes)) else None
         self._changes, self._changing = ChangeSignal(), trio.Lock()
         self._version = 0
         """Rises with each change that peers need."""
@@ -60,7 +69,7 @@ class RosterKeeper:
         """Members whose roster does not merge with ours. Only the current key admits them."""
         self._member_ids = frozenset[NodeId]()
         self.removed = frozenset[NodeId]()
-        """Without those that have joined again."""
+        """Without `Roster.returned_ids`."""
         self._use(roster.with_members([RosterEntry(transport.node_id, changes_key=True)]))
         keyring.on_proof, keyring.on_rejection = self._on_proof, self._on_rejection
         transport.serve(ROSTER, self._on_roster)
@@ -72,7 +81,7 @@ class RosterKeeper:
     @property
     def is_outcast(self) -> bool:
         """Whether a member has said that this node was removed."""
-        return self._removed_by is not None
+        return self._removal is not None
 
     def is_member(self, node: NodeId) -> bool:
         return node in self._member_ids
@@ -91,14 +100,23 @@ class RosterKeeper:
         self._told.pop(peer, None)
         self._changes.notify()
 
+    def check_may_remove(self) -> None:
+        """Raises Refused if this node was removed: a member that was away would follow it, and refuse the others."""
+        if self.is_outcast:
+            raise Refused(
+                "this laptop was removed from its mesh, so it cannot remove others",
+                do="to return, run `meshinfer join CODE` with the new code",
+            )
+
     async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]:
         """Change the code. Returns the nodes that have confirmed the new one, this one included.
 
         Raises:
-            BadInput: the home cannot be written. Refused: there were too many removals.
+            BadInput: the home cannot be written. Refused: there were too many removals, or this node was removed.
         """
         with trio.CancelScope(shield=True):
             async with self._changing:
+                self.check_may_remove()
                 if len(self.roster.removed) + len(nodes) > MAX_REMOVED:
                     raise Refused(f"a mesh remembers at most {MAX_REMOVED} removals", do="set up a new one")
                 await self._adopt(self.roster.without(nodes), must_store=True)
@@ -117,6 +135,8 @@ class RosterKeeper:
             busy.remove(peer)
             self._changes.notify()
 
+        if self.is_outcast:
+            self._warn_of_removal()
         async with trio.open_nursery() as nursery:
             while True:
                 for peer in sorted(self._transport.peers() - busy):
@@ -125,6 +145,7 @@ class RosterKeeper:
                         nursery.start_soon(exchange, peer)
                 async with self._changing:
                     await self._store(self.roster)
+                await self._store_removal()
                 await watch.changed()
 
     def _up_to_date(self) -> frozenset[NodeId]:
@@ -138,8 +159,8 @@ class RosterKeeper:
         else:
             self._holds.pop(peer, None)
             self._keyring.stale.setdefault(peer, trio.Event())
-        if peer == self._removed_by:
-            self._removed_by = None
+        if self._removal and peer == self._removal.reporter:
+            self._removal = None
             self.on_warning("")
         self.connected(peer)
 
@@ -151,9 +172,13 @@ class RosterKeeper:
 
     def _on_rejection(self, peer: NodeId) -> None:
         if self.is_member(peer) and not self.is_outcast:
-            self._removed_by = peer
-            log.warning("%s", REMOVED)
-            self.on_warning(REMOVED)
+            self._removal = OwnRemoval(peer, self.mesh_id)
+            self._warn_of_removal()
+            self._changes.notify()
+
+    def _warn_of_removal(self) -> None:
+        log.warning("%s", REMOVED)
+        self.on_warning(REMOVED)
 
     async def _exchange(self, peer: NodeId) -> None:
         version = self._told[peer] = self._version
@@ -206,14 +231,17 @@ class RosterKeeper:
             await self._transport.disconnect(peer)
 
     def _use(self, roster: Roster) -> None:
-        """Make `roster` the current one. Whoever has proved its key is a member, also a node that was removed before."""
+        """Make `roster` the current one. Whoever has proved its key is a member, unless it was removed."""
         self._keyring.change(map(key_of, roster.codes))
+        self.removed = frozenset(roster.removed) - roster.member_ids
+        self._holds = {peer: mesh_id for peer, mesh_id in self._holds.items() if peer not in self.removed}
         if proved := sorted(self._up_to_date() - roster.member_ids):
             roster = roster.with_members(map(RosterEntry, proved))
         before = self.roster.codes, self.roster.removed, self._member_ids
         self.roster, self._member_ids = roster, roster.member_ids
-        self.removed = frozenset(roster.removed) - self._member_ids
-        self._keyring.members, self._keyring.removed = self._member_ids - self._unrelated, self.removed
+        # An earlier code would also admit the lost laptop whose identity a returned member has.
+        self._keyring.members = self._member_ids - self._unrelated - roster.returned_ids
+        self._keyring.removed = self.removed
         self._version += before != (roster.codes, roster.removed, self._member_ids)
         self._changes.notify()
 
@@ -227,6 +255,14 @@ class RosterKeeper:
                 raise
             log.warning("%s", error)  # after a restart, this node catches up again
         self._stored = roster
+
+    async def _store_removal(self) -> None:
+        if self._removal != self._stored_removal:
+            self._stored_removal = self._removal
+            try:
+                await self._in_thread(partial(store_removal, self._home, self._removal))
+            except MeshinferError as error:
+                log.warning("%s", error)
 
     def _called(self, node: NodeId) -> str:
         return next((each for each in self.roster.members if each.node_id == node), RosterEntry(node)).called

@@ -477,13 +477,15 @@ class SimTransport:
         """The result of the handshake (`transport.membership_proof`)."""
         if not (self.keyring and other.keyring):
             return other._mesh == self._mesh
-        theirs = {key.mesh_id for key in other.keyring.keys_for(self._node_id)}
-        common = next((key for key in self.keyring.keys_for(other.node_id) if key.mesh_id in theirs), None)
-        if common:
-            self.keyring.on_proof(other.node_id, common)
-            other.keyring.on_proof(self._node_id, common)
-        elif self._node_id in other.keyring.removed:
-            self.keyring.on_rejection(other.node_id)
+        ends = (self._node_id, self.keyring), (other.node_id, other.keyring)
+        is_same_key = self.keyring.current.mesh_id == other.keyring.current.mesh_id
+        keys = (key for key in self.keyring.keys_for(other.node_id) if self.keyring.admits(other.node_id, key))
+        common = next((key for key in keys if other.keyring.admits(self._node_id, key)), None)
+        for (node, keyring), (peer, peers_keyring) in (ends, ends[::-1]):
+            if common:
+                keyring.on_proof(peer, common)
+            elif node in peers_keyring.removed:
+                keyring.rejected(peer, has_current_key=is_same_key)
         return common is not None
 
     def deliver(self, event: PeerConnected | PeerDisconnected | KeyCopied) -> None:

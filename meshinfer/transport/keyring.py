@@ -22,10 +22,13 @@ class Keyring:
         self.current = current
         self.members: Collection[NodeId] = ()
         self.removed: Collection[NodeId] = ()
+        """No key admits them."""
         self.stale: dict[NodeId, trio.Event] = {}
         """Members that were admitted by an earlier key. Each event is set when its member has caught up."""
         self.on_rejection: Callable[[NodeId], None] = lambda _peer: None
         """Called when a peer says that this node was removed."""
+        self.on_spent_identity: Callable[[], None] = lambda: None
+        """Called instead if this node has the peer's current key: it has joined again, with its removed identity."""
         self.on_proof: Callable[[NodeId, MeshKey], None] = lambda _peer, _key: None
         """Called when a peer has proved a key, before its connection is used."""
         self.on_change: list[Callable[[], None]] = []
@@ -34,6 +37,16 @@ class Keyring:
     def keys_for(self, peer: NodeId) -> tuple[MeshKey, ...]:
         """The current key first."""
         return (self.current, *self._earlier) if peer in self.members else (self.current,)
+
+    def admits(self, peer: NodeId, key: MeshKey) -> bool:
+        return peer not in self.removed and any(each.mesh_id == key.mesh_id for each in self.keys_for(peer))
+
+    def rejected(self, peer: NodeId, *, has_current_key: bool) -> None:
+        """Call this when `peer` says that this node was removed."""
+        if has_current_key:
+            self.on_spent_identity()
+        else:
+            self.on_rejection(peer)
 
     async def admit_call(self, peer: NodeId, method: str) -> None:
         """Wait while `peer` is stale: it may still be connected to a removed node, and pass the reply on. Raises Refused."""

@@ -17,7 +17,10 @@ protocol runs on the connection, each side sends two messages of fixed size over
 The proof takes two round trips. This node sends at most 54 bytes to a non-member that dials it.
 
 If the tags differ, one side may have missed a removal. After the hello, both then send the tags of all keys that they accept
-from this peer, and prove a common one. Earlier releases hang up instead. One bit tells a peer that it was removed.
+from this peer, and prove a common one. Earlier releases hang up instead.
+
+A removed peer is offered no key, and one bit tells it why. Its hello gets a tag that is bound to its id. If it can verify that
+tag, it has the current code, and needs only a new identity.
 """
 
 from __future__ import annotations
@@ -47,6 +50,10 @@ class NotProved(Exception):
 class WasRemoved(NotProved):
     """The other side says that this node was removed."""
 
+    def __init__(self, *args: object, has_current_key: bool = False) -> None:
+        super().__init__(*args)
+        self.has_current_key = has_current_key
+
 
 async def prove_membership(
     channel: Stream,
@@ -61,16 +68,19 @@ async def prove_membership(
     """Prove this node's membership to the peer and check the peer's. Returns the key used. The caller sets the deadline.
 
     `own_id` and `peer_id` are libp2p peer ids as bytes; `peer_id` is the one that Noise authenticated. `earlier` are
-    further keys that admit this peer. With `is_removed`, a peer without the key learns why it is refused.
+    further keys that admit this peer. With `is_removed`, no key does, and the peer learns why.
 
     Raises:
         NotProved: the caller must refuse the peer.
     """
     own_nonce = secrets.token_bytes(32)
-    await channel.write(_HELLO.pack(_MAGIC, VERSION, _tag(key), own_nonce))
+    own_tag = _removal_tag(key, peer_id) if is_removed else _tag(key)
+    await channel.write(_HELLO.pack(_MAGIC, VERSION, own_tag, own_nonce))
     peer_tag, peer_nonce = _read_hello(await _read_exactly(channel, _HELLO.size))
-    if peer_tag != _tag(key):
-        key = await _common_key(channel, (key, *earlier), _REMOVED_BIT * is_removed)
+    if is_removed or peer_tag != own_tag:
+        has_current_key = secrets.compare_digest(peer_tag, _removal_tag(key, own_id))
+        keys = () if is_removed else (key, *earlier)
+        key = await _common_key(channel, keys, _REMOVED_BIT * is_removed, has_current_key=has_current_key)
     if role == "dialler":
         transcript = (own_nonce, peer_nonce, own_id, peer_id)
         await channel.write(_mac(key, "dialler", transcript))
@@ -86,7 +96,11 @@ def _tag(key: MeshKey) -> bytes:
     return key.mac(b"mesh tag")[:_TAG_BYTES]
 
 
-async def _common_key(channel: Stream, keys: Sequence[MeshKey], flags: int) -> MeshKey:
+def _removal_tag(key: MeshKey, removed_id: bytes) -> bytes:
+    return key.mac(b"removal tag", removed_id)[:_TAG_BYTES]
+
+
+async def _common_key(channel: Stream, keys: Sequence[MeshKey], flags: int, *, has_current_key: bool) -> MeshKey:
     own = {_tag(key): key for key in keys}
     try:
         await channel.write(bytes([len(own) | flags]) + b"".join(own))
@@ -97,7 +111,7 @@ async def _common_key(channel: Stream, keys: Sequence[MeshKey], flags: int) -> M
     if common := own.keys() & {tags[start : start + _TAG_BYTES] for start in range(0, len(tags), _TAG_BYTES)}:
         return own[min(common)]
     if count & _REMOVED_BIT:
-        raise WasRemoved("it has removed this node from its mesh")
+        raise WasRemoved("it has removed this node from its mesh", has_current_key=has_current_key)
     raise NotProved("it belongs to another mesh: if the two should be one, run `meshinfer join CODE` on one of them")
 
 

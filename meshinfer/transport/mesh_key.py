@@ -27,7 +27,7 @@ import logging
 import os
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import resources
@@ -38,6 +38,7 @@ import msgspec
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import NodeId
 from meshinfer.system.privacy import exposure
 from meshinfer.transport.invitation import split_invitation, store_addresses
 from meshinfer.transport.secret_files import MAX_SECRET_BYTES, read_secret, write_secret
@@ -49,7 +50,7 @@ WORDS_PER_CODE = 6
 JOIN_CODE_VARIABLE = "MESHINFER_JOIN_CODE"
 OPEN_MESH_ID = "open"
 
-_CODE_FILE, _ROSTER_FILE = "join-code", "roster.json"
+_CODE_FILE, _ROSTER_FILE, _REMOVAL_FILE = "join-code", "roster.json", "removed.json"
 _MAX_ROSTER_BYTES = 1024**2
 # n·r·128 bytes = 32 MiB: a small laptop can spare that at start, and it makes each guess expensive.
 _SCRYPT_N, _SCRYPT_R, _SCRYPT_P = 2**15, 8, 1
@@ -259,6 +260,32 @@ def store_roster(home: Path, roster: Roster) -> None:
     with suppress(BadInput):  # the roster alone is enough
         if roster.earlier_codes and (stored := _stored_code(home)) and stored.reveal() in roster.earlier_codes:
             write_secret(home / _CODE_FILE, f"{roster.code}\n".encode(), replace=True)
+
+
+@dataclass(frozen=True, slots=True)
+class OwnRemoval:
+    """A member's report that this node's identity was removed."""
+
+    reporter: NodeId
+    mesh_id: str
+    """This node's at that time."""
+
+    def is_from(self, keys: Iterable[MeshKey]) -> bool:
+        """False for the keys of a code that this node has joined since."""
+        return any(key.mesh_id == self.mesh_id for key in keys)
+
+
+def stored_removal(home: Path) -> OwnRemoval | None:
+    """None also for a damaged file: the next member repeats the report."""
+    try:
+        return msgspec.json.decode(read_secret(home / _REMOVAL_FILE) or b"null", type=OwnRemoval | None)
+    except (BadInput, msgspec.MsgspecError, ValueError):
+        return None
+
+
+def store_removal(home: Path, removal: OwnRemoval | None) -> None:
+    """Blocks. Raises BadInput if the home is not writable."""
+    write_secret(home / _REMOVAL_FILE, msgspec.json.encode(removal), replace=True)
 
 
 def _stored_code(home: Path) -> JoinCode | None:

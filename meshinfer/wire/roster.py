@@ -12,6 +12,8 @@ Each removal makes a new code. Nodes exchange rosters, and merge them:
     is concurrent otherwise                         a new code, for the members that both have
 
 In the last case, each half of a split mesh may have given its code to the node that the other half has removed.
+
+A removed identity never becomes a member again. Release 0.3.0 allowed that, so such *returned* members stay.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class Roster:
     """Empty: a new one has to be made and signed."""
     members: Annotated[tuple[RosterEntry, ...], sized(0, MAX_MEMBERS)] = ()
     removed: Annotated[tuple[WireNodeId, ...], sized(0, MAX_REMOVED)] = ()
-    """Sorted, with one entry for each removal. A node that has joined again is also among the members."""
+    """Sorted, with one entry for each removal."""
     earlier_codes: Annotated[tuple[Code, ...], sized(0, MAX_EARLIER_CODES)] = field(default=(), repr=False)
     """The latest first. They admit only members."""
     author: Annotated[str, sized(0, 128)] = ""
@@ -81,6 +83,11 @@ class Roster:
     @property
     def member_ids(self) -> frozenset[NodeId]:
         return frozenset(each.node_id for each in self.members)
+
+    @property
+    def returned_ids(self) -> frozenset[NodeId]:
+        """Members with an identity that was removed before. A lost laptop may have it too."""
+        return self.member_ids.intersection(self.removed)
 
     @property
     def statement(self) -> bytes:
@@ -110,7 +117,10 @@ class Roster:
             return self
         shared = self.member_ids & other.member_ids
         removed = tuple(sorted((Counter(self.removed) | Counter(other.removed)).elements()))
-        usable = [each for each in (self, other) if each.removed == removed and each.author in shared]
+        # Two removals of a returned member look like one, so it stays only if both have it.
+        usable = [
+            each for each in (self, other) if each.removed == removed and shared >= {each.author, *each.returned_ids}
+        ]
         if not usable:
             result = Roster("", tuple(each for each in self.members if each.node_id in shared), removed)
         else:

@@ -103,7 +103,9 @@ async def assert_refused(home: Path, key: MeshKey, node_id: str, address: str) -
         await greet(await trio.open_tcp_stream(host, int(port)), key.mac(b"port", node_id.encode()))
 
 
-def test_a_laptop_is_removed_during_a_response_while_another_sleeps(mesh: LocalMesh, tmp_path: Path) -> None:
+def test_a_laptop_is_removed_during_a_response_while_another_sleeps(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old_code, sleeper = os.environ[JOIN_CODE_VARIABLE], mesh.agents["cleo"]
     mesh.place("ada", 2, layers={"ada": 15, "ben": 15})
     story = ask(mesh.url("ada"), STORY, 200)
@@ -144,3 +146,15 @@ def test_a_laptop_is_removed_during_a_response_while_another_sleeps(mesh: LocalM
     assert "--yes" in meshinfer("remove", "cleo", home=mesh.directory / "ada").stderr
     assert "Removed cleo." in run(mesh, "ada", "remove", "cleo", "--now", "--yes")
     mesh.wait_settled("ada")
+
+    assert "cannot remove others" in meshinfer("remove", "ada", "--yes", home=mesh.directory / "ben").stderr
+    old_ids = {mesh.node_id(name) for name in ("ben", "cleo")}
+    monkeypatch.setenv(JOIN_CODE_VARIABLE, HTTP.post(f"{mesh.url('ada')}/invitation").json()["join_code"])
+    for name in ("ben", "cleo"):
+        mesh.agents[name].kill()
+    (mesh.directory / "cleo" / "removed.json").unlink(missing_ok=True)  # as in a backup from before the removal
+    for name in ("ben", "cleo"):
+        mesh.start(name)
+    wait_until(lambda: mesh.sees("ada") == {*mesh.agents}, PLACE_SECONDS, "both have joined again")
+    assert old_ids.isdisjoint(each["node_id"] for each in get(mesh.url("ada"), "/members")["members"])
+    assert "Paris" in ask(mesh.url("cleo"), FRANCE)

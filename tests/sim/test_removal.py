@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import random
+import shutil
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import product
+from pathlib import Path
 
 import pytest
 import trio
 
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED
@@ -229,15 +232,151 @@ async def test_a_removal_that_cannot_be_stored_changes_nothing(autojump_clock) -
         await assert_one_mesh(cluster, cluster.nodes, [])
 
 
-async def test_a_removed_laptop_returns_with_the_new_code(autojump_clock) -> None:
+async def test_a_removed_identity_is_refused_with_the_new_code_too(autojump_clock) -> None:
     async with mesh_of(3) as cluster:
         first, second, removed = cluster.nodes
         cluster.kill(removed)
         await remove(first, removed)
-        back = await start_with(cluster, removed.name, first.roster.roster.code, first)
-        await assert_one_mesh(cluster, [first, second, back], [])
-        await remove(second, back)
-        await assert_one_mesh(cluster, [first, second], [back])
+        back, spent = await start_with(cluster, removed.name, first.roster.roster.code, first), trio.Event()
+        back.transport.keyring.on_spent_identity = spent.set
+        await cluster.until(spent.is_set)
+        await assert_one_mesh(cluster, [first, second], [])
+
+
+async def test_a_laptop_that_knows_of_its_removal_removes_nobody(autojump_clock) -> None:
+    async with mesh_of(3) as cluster:
+        ada, ben, cleo = cluster.nodes
+        cluster.kill(cleo)
+        await remove(ada, ben)
+        await trio.sleep(10)
+        cluster.kill(ada)
+        cluster.kill(ben)
+        ben, cleo = await cluster.restart(ben), await cluster.restart(cleo)
+        with pytest.raises(Refused, match="was removed"):
+            await ben.roster.remove([ada.node_id])
+        ada = await cluster.restart(ada)
+        ada.mesh.invite(cleo.transport.addresses())
+        await assert_one_mesh(cluster, [ada, cleo], [ben])
+        assert ben.serving.this_node.own_card().warning == REMOVED
+
+
+async def returned_in_the_last_release(cluster: Cluster, ada: SimNode, ben: SimNode) -> list[SimNode]:
+    """Both, restarted with the roster that release 0.3.0 stored after ben's removal and return."""
+    cluster.kill(ben)
+    await remove(ada, ben)
+    cluster.kill(ada)
+    for node in (ada, ben):
+        store_roster(node.home, ada.roster.roster.with_members([RosterEntry(ben.node_id)]))
+    return [await cluster.restart(ada), await cluster.restart(ben)]
+
+
+async def test_a_returned_member_stays_but_its_lost_twin_is_refused(autojump_clock) -> None:
+    async with mesh_of(2) as cluster:
+        ada, ben = await returned_in_the_last_release(cluster, *cluster.nodes)
+        new = await start_with(cluster, "new", ada.roster.roster.code, ada)
+        await assert_one_mesh(cluster, [ada, ben, new], [])
+        assert new.roster.roster.returned_ids == {ben.node_id}
+        cluster.kill(ben)
+        await ben.ended.wait()
+        lost = await cluster.start(ben.name, ben.home.with_name("lost"))
+        await trio.sleep(30)
+        assert lost.roster.roster.codes == (FIRST_CODE,)
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_second_removal_of_a_returned_member_holds(seed: int, autojump_clock) -> None:
+    async with mesh_of(3, seed) as cluster:
+        ada, ben, cleo = cluster.nodes
+        cluster.kill(cleo)
+        ada, ben = await returned_in_the_last_release(cluster, ada, ben)
+        cluster.network.cut([cleo.node_id], ids([ada, ben]))
+        cleo = await cluster.restart(cleo)
+        await cleo.roster.remove([ben.node_id])
+        cluster.network.heal()
+        cleo.mesh.invite(ada.transport.addresses())
+        await assert_one_mesh(cluster, [ada, cleo], [ben])
+
+
+class History:
+    """Random events in a mesh. Two laptops are the owner's: they do the removals, often without contact."""
+
+    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
+        self.cluster, self.rng, self.owners = cluster, rng, ids(cluster.nodes[:2])
+        self.removed: set[str] = set()
+        self.typed: set[tuple[str, str]] = set()
+        """The codes that the owner has given to restored homes, by the name of the home."""
+
+    def owner(self) -> SimNode:
+        return self.cluster.node_of(self.rng.choice(self.owners))
+
+    async def remove(self) -> None:
+        owner = self.owner()
+        if others := sorted(owner.roster.roster.member_ids - {*self.owners}):
+            self.removed.add(node := self.rng.choice(others))
+            await owner.roster.remove([node])
+
+    async def join(self) -> None:
+        owner = self.owner()
+        await start_with(self.cluster, f"new{len(self.cluster.nodes)}", owner.roster.roster.code, owner)
+
+    async def restore(self) -> None:
+        """A copy of a removed laptop's home joins with the new code. Then the original is switched on again."""
+        owner = self.owner()
+        if owner.roster.removed:
+            lost, code = self.cluster.node_of(self.rng.choice(sorted(owner.roster.removed))), owner.roster.roster.code
+            home = shutil.copytree(lost.home, lost.home.with_name(f"copy{len(self.cluster.nodes)}"))
+            self.typed.add((home.name, code))
+            copy = await self.again(lost, home, code)
+            await trio.sleep(10)
+            await self.again(copy, lost.home, lost.roster.roster.code)
+
+    async def restart(self) -> None:
+        node = self.rng.choice(self.cluster.live())
+        await self.again(node, node.home, node.roster.roster.code)
+
+    async def split(self) -> None:
+        nodes = self.rng.sample(ids(self.cluster.live()), len(self.cluster.live()))
+        self.cluster.network.heal()
+        self.cluster.network.cut(nodes[: (count := self.rng.randrange(len(nodes)))], nodes[count:])
+
+    async def again(self, node: SimNode, home: Path, code: str) -> SimNode:
+        self.cluster.kill(node)
+        await node.ended.wait()
+        self.cluster.join_code = code
+        started = await self.cluster.start(node.name, home)
+        self.discover()
+        return started
+
+    def discover(self) -> None:
+        for node in (live := self.cluster.live()):
+            node.mesh.invite([each.transport.addresses()[0] for each in live if each is not node])
+
+    def check(self) -> None:
+        for knowing, other in product(self.cluster.live(), self.cluster.nodes):
+            roster = knowing.roster.roster
+            assert not roster.returned_ids
+            if other.node_id in roster.removed and (other.home.name, roster.code) not in self.typed:
+                assert roster.code not in other.roster.roster.codes
+
+
+@pytest.mark.parametrize("seed", slow_except(range(24), range(2)))
+async def test_removal_is_final_in_any_order_of_events(seed: int, autojump_clock) -> None:
+    async with mesh_of(5, seed) as cluster:
+        history, founders = History(cluster, rng := random.Random(seed)), ids(cluster.nodes)
+        events = [history.remove, history.join, history.restore, history.restart, history.split]
+        for event in rng.choices(events, (3, 1, 2, 2, 3), k=12):
+            await event()
+            await trio.sleep(rng.choice((0.01, 0.5, 8)))
+            history.check()
+        cluster.network.heal()
+        history.discover()
+        await trio.sleep(60)
+        history.check()
+        members = history.owner().roster.roster.member_ids
+        # A laptop that has joined beside a removal needs the new code.
+        assert members >= {*founders} - history.removed
+        outside = [node for node in cluster.live() if node.node_id in history.removed]
+        await assert_one_mesh(cluster, [node for node in cluster.live() if node.node_id in members], outside)
 
 
 async def test_an_earlier_release_is_marked_beforehand_and_disconnected(autojump_clock) -> None:

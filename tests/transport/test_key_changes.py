@@ -48,6 +48,19 @@ async def test_an_earlier_key_admits_only_a_member(nursery: trio.Nursery, tmp_pa
     assert proofs == [FIRST, FIRST]
 
 
+@pytest.mark.parametrize("key", [FIRST, LEFT], ids=["the earlier key", "the current key"])
+async def test_no_key_admits_a_removed_identity(nursery: trio.Nursery, tmp_path: Path, key: MeshKey) -> None:
+    member, keyring = await start(nursery, tmp_path / "member", LEFT, FIRST)
+    removed, its_keyring = await start(nursery, tmp_path / "removed", key)
+    keyring.removed, heard = {removed.node_id}, list[str]()
+    its_keyring.on_rejection, its_keyring.on_spent_identity = heard.append, lambda: heard.append("spent")
+    for dialler, acceptor in ((removed, member), (member, removed)):
+        with pytest.raises(PeerLost):
+            await connect(dialler, acceptor)
+    await until(lambda: len(heard) == 2)
+    assert {*heard} == {"spent" if key is LEFT else member.node_id}
+
+
 async def test_gossip_follows_the_key_on_open_connections(nursery: trio.Nursery, tmp_path: Path) -> None:
     nodes = [await start(nursery, tmp_path / name, FIRST) for name in ("one", "other")]
     (one, _), (other, _) = nodes

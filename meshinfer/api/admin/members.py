@@ -24,12 +24,15 @@ _MAX_BODY_BYTES = 4096
 
 
 class MemberRow(TypedDict):
-    """`needs_code`: it is not known to run a release that follows a change of the key."""
+    """`needs_code`: it is not known to run a release that follows a change of the key. `was_removed`: it has joined
+    again with a removed identity, which release 0.3.0 allowed.
+    """
 
     node_id: str
     name: str
     is_present: bool
     needs_code: bool
+    was_removed: bool
 
 
 class MembersAnswer(TypedDict):
@@ -86,9 +89,15 @@ class MembersApi(Endpoints):
     async def _list(self, request: Request) -> Response:
         """All laptops that have joined the mesh, also those that are away."""
         del request
-        present = self._backend.topology().by_id
+        present, returned = self._backend.topology().by_id, self._roster().roster.returned_ids
         rows = [
-            {"node_id": node, "name": each.called, "is_present": node in present, "needs_code": not each.changes_key}
+            {
+                "node_id": node,
+                "name": each.called,
+                "is_present": node in present,
+                "needs_code": not each.changes_key,
+                "was_removed": node in returned,
+            }
             for node, each in self._laptops().items()
         ]
         return JSONResponse({"members": rows})
@@ -125,7 +134,8 @@ class MembersApi(Endpoints):
             "need_code": [],
         }
         for node, each in self._laptops().items():
-            answer["updated" if node in updated else "away" if each.changes_key else "need_code"].append(each.called)
+            catches_up = each.changes_key and node not in roster.roster.returned_ids
+            answer["updated" if node in updated else "away" if catches_up else "need_code"].append(each.called)
         return JSONResponse(answer)
 
     @route("GET", "/pause", answer=PauseAnswer)
@@ -171,6 +181,7 @@ class MembersApi(Endpoints):
         }
 
     def _to_remove(self, text: str) -> RosterEntry:
+        self._roster().check_may_remove()
         laptops = self._laptops()
         found = nodes_named(text.removeprefix("…"), {node: each.called for node, each in laptops.items()})
         known = ", ".join(

@@ -121,6 +121,8 @@ def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list
         found.insert(0, network.finding_of("agent", agent_in_wsl(urlsplit(url).port or 0)))
     with suppress(MeshinferError):  # an older agent has no such route
         found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
+    with suppress(MeshinferError):  # an open mesh has no members
+        found += mesh.returned_members(get(url, api_key, "/members")["members"])
     return found
 
 

@@ -1,4 +1,4 @@
-"""What the agent knows about the mesh, as findings. Pure: it reads `GET /topology/losses` and the first event of `GET /events`."""
+"""What the agent knows about the mesh, as findings. Pure: it reads replies of the HTTP API."""
 
 from __future__ import annotations
 
@@ -70,6 +70,22 @@ def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
     """The models of which no live node has some layers."""
     told = (line.partition(". ") for line in lost_already(lost_layers))
     return [Finding("models", text, do, "notice") for text, _, do in told]
+
+
+def returned_members(members: Iterable[Mapping[str, Any]]) -> list[Finding]:
+    """The members of `GET /members` that have joined again with a removed identity."""
+    return [
+        Finding(
+            "members",
+            f"{each['name']} was removed and has returned with the same identity, so a lost laptop with that identity "
+            "may have the join code",
+            f"update all laptops, run `meshinfer remove {each['node_id'][-8:]}` on another one, and join {each['name']} "
+            "with the new code",
+            "notice",
+        )
+        for each in members
+        if each.get("was_removed")
+    ]
 
 
 def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:

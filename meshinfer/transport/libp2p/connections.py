@@ -178,13 +178,13 @@ class Admission(TransportUpgrader):
             proved = await prove_membership(secure, key, role, *ids, earlier, is_removed=is_removed)
         except NotProved as refusal:
             if isinstance(refusal, WasRemoved):
-                self._keyring.on_rejection(node)
+                self._keyring.rejected(node, has_current_key=refusal.has_current_key)
             elif not is_removed:
                 self._log_once(remote, raw_conn, refusal)
             raise SecurityUpgradeFailure(str(refusal)) from refusal
         except IOException as error:
             raise SecurityUpgradeFailure("it hung up before it had proved its membership") from error
-        if all(each.mesh_id != proved.mesh_id for each in self._keyring.keys_for(node)):
+        if not self._keyring.admits(node, proved):
             raise SecurityUpgradeFailure("the mesh key has changed during the handshake")
         self._keyring.on_proof(node, proved)
         return secure

@@ -59,6 +59,11 @@ def load_or_make_identity(home: Path) -> KeyPair:
     return keys
 
 
+def replace_identity(home: Path) -> None:
+    """Give `home` a new identity. Raises BadInput if it is not writable."""
+    write_secret(home / _FILE, create_new_key_pair().private_key.serialize(), replace=True)
+
+
 @functools.lru_cache(maxsize=IDS_REMEMBERED)
 def node_id_of(peer_id: ID) -> NodeId:
     return NodeId(peer_id.to_base58())
