@@ -23,6 +23,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshinfer.api.access import required_role, restricted
 from meshinfer.api.admin.cache import CacheApi
 from meshinfer.api.admin.events import EventsApi
 from meshinfer.api.admin.health import HealthApi
@@ -33,9 +34,8 @@ from meshinfer.api.admin.members import MembersApi
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
-from meshinfer.api.auth import Guard, is_open, require_key
+from meshinfer.api.auth import Guard, require_key
 from meshinfer.api.backend import Backend
-from meshinfer.api.client_keys import closed_to_clients
 from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.inference import InferenceApi
 from meshinfer.api.models import ModelsApi
@@ -45,7 +45,6 @@ from meshinfer.api.page import PageApi
 from meshinfer.api.routing import Paths, error_response, not_found, options_response, wrong_method
 from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
 from meshinfer.api.sign_in import SignInApi
-from meshinfer.api.spec.endpoints import description_of
 from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.api.tls import ApiCertificate, https_only
 from meshinfer.base.errors import BadInput, MeshinferError
@@ -109,8 +108,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *PageApi().routes(),
     ]
     for each in routes:
-        if not (description_of(each.endpoint).for_clients or is_open(each.path)):
-            each.app = closed_to_clients(each.app)
+        each.app = restricted(each.app, required_role(each))
     handlers: dict[Any, Callable[[Request, Exception], Awaitable[Response]]] = {
         MeshinferError: _handle_error,
         HTTPException: _handle_http_exception,
@@ -148,10 +146,13 @@ async def serve(
         stop = trio.Event()  # never set
     # Takes over the file descriptor, so that the caller may close its socket object.
     taken = trio.SocketListener(trio.socket.from_stdlib_socket(socket.socket(fileno=listener.detach())))
-    async with taken:
+    async with taken, trio.open_nursery() as nursery:
+        if certificate:
+            nursery.start_soon(certificate.watch)
         task_status.started(ApiAddress(host, port))
         app, tls = (https_only(app), certificate.context) if certificate else (app, None)
         await serve_connections(app, config, taken, stop, patience_seconds, tls)
+        nursery.cancel_scope.cancel()
 
 
 def listen(settings: Settings) -> socket.socket:

@@ -1,11 +1,16 @@
 """Checks whether a client may use the API, before anything else handles the request.
 
-| address and key                  | who may use the API                                           |
-|----------------------------------|---------------------------------------------------------------|
-| loopback without a key           | programs on this machine; no web pages of other origins       |
-| any address with a key           | clients that send it (`Authorization: Bearer`, `KEY_HEADERS`)  |
-| other addresses without a key    | nobody: the agent does not start                              |
-| any address, `api_without_key`   | everyone who can reach it; no web pages of other origins      |
+The first row that applies gives the role of a request. `access` has the routes of each role.
+
+| the request                                                               | role                    |
+|---------------------------------------------------------------------------|-------------------------|
+| has the owner's key: as Bearer or Basic, in `KEY_HEADERS`, or as a cookie | owner                   |
+| has a client's key (`client_keys`), in the same ways                      | guest                   |
+| has a removed or mistyped client's key, or the node requires a key        | stranger                |
+| was not forwarded by a proxy                                              | owner                   |
+| was forwarded, and `api_without_key` is set                               | guest, as `ANONYMOUS`   |
+| was forwarded for an allowed host, and the mesh has no clients' keys      | guest, as `ANONYMOUS`   |
+| was forwarded                                                             | stranger                |
 
 Any web page can make its visitor's browser send requests to `http://127.0.0.1:52415`. There are three defences:
 
@@ -15,27 +20,31 @@ Any web page can make its visitor's browser send requests to `http://127.0.0.1:5
 - On loopback, the `Host` header must name this machine or be allowed by the operator. Otherwise a page could point its
   own domain to 127.0.0.1 (DNS rebinding) and have the same origin.
 
-A client's key (`client_keys`) is a right key on every node, with fewer rights. A removed one is refused everywhere.
-
 A request with the right key in a header passes all three: no page can make a browser add it. A browser does add the cookie,
 so that only counts for this machine's own addresses and for the one at which the browser signed in (`sign_in`).
 """
 
 from __future__ import annotations
 
+import base64
 import hmac
 import ipaddress
 import logging
+import re
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshinfer.api.client_keys import KEY_PREFIX, ClientKey, hash_of, valid_keys
+from meshinfer.api.access import ACCESS, Role, missing_key
+from meshinfer.api.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, hash_of, valid_keys
 from meshinfer.api.cors import (
     AllowedOrigins,
     forwarded,
+    has_proxy_headers,
     host_name,
     is_preflight,
     option_for,
@@ -54,11 +63,25 @@ from meshinfer.wire.model_records import CLIENT_KEY
 
 _log = logging.getLogger("meshinfer.http")
 
-# Load balancers have no key, and only learn whether the node works. The page and the description of the API are the same
-# on every node, and the page contains the form for the key.
-OPEN_PATHS = frozenset(("/healthz", "/readyz", "/", "/docs", "/openapi.json"))
+OPEN_PATHS = frozenset(name.split()[1] for name, role in ACCESS.items() if role is Role.STRANGER and PREFIX not in name)
 MOST_TOLD = 20
 """Maximum number of rejections to log. Any web page can cause them, with any name."""
+
+_KEY_START = re.compile(rf"(?<![\w-]){KEY_PREFIX}", re.IGNORECASE)
+_KEY_DIGITS = re.compile(r"[0-9a-f]{48}")
+# The names of this machine in Docker, Podman, Lima, OrbStack and QEMU.
+_LOCAL_ALIAS = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|.+\.localhost|10\.0\.2\.2")
+
+
+@dataclass(frozen=True, slots=True)
+class _Caller:
+    role: Role
+    key_id: str
+    """Empty only for the owner."""
+
+
+_OWNER = _Caller(Role.OWNER, "")
+_STRANGER = _Caller(Role.STRANGER, ANONYMOUS)
 
 
 def is_loopback(host: str) -> bool:
@@ -102,6 +125,7 @@ class Guard:
         self._loopback = is_loopback(settings.api_host)
         self._key = settings.api_key.encode()
         self._needs_key = bool(self._key) and not settings.api_without_key
+        self._admits_all = settings.api_without_key
         self._origins = AllowedOrigins(settings.allow_origins)
         self._hosts = frozenset(map(parse_host, settings.allow_hosts))
         self._cookies = SignInCookies(settings.api_key)
@@ -114,12 +138,13 @@ class Guard:
             return await self._app(scope, receive, send)
         request_id = self._new_request_id()
         request = Headers(scope=scope)
-        client = self._client(request)
+        caller = self._by_key(request) or self._by_cookie(request) or self._without_credential(request)
         # A copy, because the requests of one connection share the state.
         scope["state"] = {
             **scope.get("state", {}),
             "request_id": request_id,
-            "client_key_id": client.key_id if client else "",
+            "client_key_id": caller.key_id,
+            "role": caller.role,
         }
         method = scope.get("method", "")
         # A preflight never has the key. An app with a wrong key may read that it is wrong.
@@ -130,6 +155,9 @@ class Guard:
             "x-content-type-options": "nosniff",
             **self._origins.cors_headers(request, any_origin=any_origin),
         }
+        if scope["path"] == "/" and not self._needs_key and self._by_cookie(request) is _STRANGER:
+            # An owner who has tried a guest's link has no key to type after that one is removed.
+            extra["set-cookie"] = f"{self._cookies.cookie_name}=; Max-Age=0; Path=/"
 
         async def send_with_id(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -148,38 +176,70 @@ class Guard:
 
     def objection(self, headers: Headers, path: str) -> MeshinferError | None:
         """The error for a request that is rejected; None if it is allowed."""
-        if self._has_key(headers):
-            return None
-        if client := self._offered_client(headers):
-            return None if client.name or is_open(path) else _no_key()
+        by_key = self._by_key(headers)
+        if by_key and by_key is not _STRANGER:
+            return self._wrong_origin(headers) if _may_be_replayed(headers) else None
+        caller = by_key or self._by_cookie(headers) or self._without_credential(headers)
+        if by_key and not is_open(path):
+            return missing_key()
         if not self._needs_key:
-            return self._wrong_host(headers) or self._wrong_origin(headers)
+            error = self._wrong_host(headers) or self._wrong_origin(headers)
+            if error or caller is not _STRANGER or is_open(path):
+                return error
+            return _no_key_behind_proxy() if self._is_forwarded(headers) else missing_key()
         if is_open(path):  # under any name, because a proxy may serve the form for the key
             return None if _is_same_origin(headers) else self._wrong_origin(headers)
-        client = self._client(headers)
-        if not self._cookies.is_signed_in(headers) or (client and not client.name):
+        if caller is _STRANGER:
             lacks_only_key = _offered_keys(headers) or _is_same_origin(headers)
-            return _no_key() if lacks_only_key else self._wrong_origin(headers) or _no_key()
+            return missing_key() if lacks_only_key else self._wrong_origin(headers) or missing_key()
         host, origin = host_name(headers.get("host", "")), headers.get("origin", "").lower()
         if not self._cookies.is_signed_in(headers, at=host) and (error := self._wrong_host(headers)):
             return error
         return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
 
-    def _client(self, headers: Headers) -> ClientKey | None:
-        """The client's key in the headers or behind the cookie. None if there is none, or the owner's key too."""
+    def _by_key(self, headers: Headers) -> _Caller | None:
+        """None if the headers have no key, or only a placeholder."""
         if self._has_key(headers):
-            return None
-        if (offered := self._offered_client(headers)) or not self._needs_key:
-            return offered
-        if not (key_id := self._cookies.client_key_id(headers)):
-            return None
-        keys = map(ClientKey.of, valid_keys(self._registry.records))
-        return next((each for each in keys if each.key_id == key_id), ClientKey(key_id, ""))
+            return _OWNER
+        keys = _offered_keys(headers)
+        for key in keys:
+            if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
+                return _Caller(Role.GUEST, ClientKey.of(record).key_id)
+        misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
+        return _STRANGER if any(map(self._resembles_client_key, (*keys, *misplaced))) else None
 
-    def _offered_client(self, headers: Headers) -> ClientKey | None:
-        hashes = (hash_of(key) for key in _offered_keys(headers) if key.startswith(KEY_PREFIX))
-        found = (ClientKey.of(record) for each in hashes if (record := self._registry.find(CLIENT_KEY, each)))
-        return max(found, key=lambda each: bool(each.name), default=None)
+    def _resembles_client_key(self, text: str) -> bool:
+        """A typo leaves either the prefix or the digits intact."""
+        digits = _KEY_DIGITS.search(text.lower())
+        return bool(
+            _KEY_START.search(text) or (digits and self._registry.find(CLIENT_KEY, hash_of(KEY_PREFIX + digits[0])))
+        )
+
+    def _by_cookie(self, headers: Headers) -> _Caller | None:
+        """None without a cookie. If the node has no key, anybody can sign one, so it must prove a client's key."""
+        if not self._cookies.has_cookie(headers):
+            return None
+        if not (key_id := self._cookies.client_key_id(headers)):
+            return _OWNER if self._key and self._cookies.is_signed_in(headers) else _STRANGER
+        hashes = (each.key for each in valid_keys(self._registry.records) if ClientKey.of(each).key_id == key_id)
+        is_valid = any(self._cookies.is_signed_in(headers, at=None if self._key else each) for each in hashes)
+        return _Caller(Role.GUEST, key_id) if is_valid else _STRANGER
+
+    def _without_credential(self, headers: Headers) -> _Caller:
+        if self._needs_key:
+            return _STRANGER
+        if not self._is_forwarded(headers):
+            return _OWNER
+        is_named = any(host_name(each) in self._hosts for each in (headers.get("host", ""), forwarded(headers, "host")))
+        # Removed keys count too: their holders must not get in by leaving them out.
+        has_keys = any(each.kind == CLIENT_KEY for each in self._registry.records)
+        return _Caller(Role.GUEST, ANONYMOUS) if self._admits_all or (is_named and not has_keys) else _STRANGER
+
+    def _is_forwarded(self, headers: Headers) -> bool:
+        """Whether a proxy shows itself: by its headers, or by a public name for an API on loopback."""
+        name = host_name(headers.get("host", ""))
+        is_local = is_loopback(name) or _LOCAL_ALIAS.fullmatch(name)
+        return has_proxy_headers(headers) or (self._loopback and not is_local)
 
     def _log_once(self, refusal: str) -> None:
         """Log a rejection, once: browsers and desktop apps do not show its text to their users."""
@@ -223,14 +283,27 @@ class Guard:
     def _is_judged_by_key(self, headers: Headers) -> bool:
         if self._needs_key:
             return bool(_offered_keys(headers))
-        return self._has_key(headers) or self._offered_client(headers) is not None
+        return self._by_key(headers) is not None
 
 
 def _offered_keys(headers: Headers) -> list[str]:
     """The keys in all headers, none of them empty. Some clients send a placeholder in one and the key in another."""
-    scheme, _, bearer = headers.get("authorization", "").partition(" ")
-    keys = (bearer.strip() if scheme.lower() == "bearer" else "", *(headers.get(name, "") for name in KEY_HEADERS))
+    keys = [*_authorizations(headers, "bearer"), *(key for name in KEY_HEADERS for key in headers.getlist(name))]
+    for encoded in _authorizations(headers, "basic"):  # from `http://name:KEY@host` or `http://KEY@host`
+        with suppress(ValueError):
+            keys += base64.b64decode(encoded).decode("latin-1").split(":", 1)
     return [key for key in keys if key]
+
+
+def _authorizations(headers: Headers, scheme: str) -> list[str]:
+    parts = (each.partition(" ") for each in headers.getlist("authorization"))
+    return [value.strip() for name, _, value in parts if name.lower() == scheme]
+
+
+def _may_be_replayed(headers: Headers) -> bool:
+    """Whether a browser may have added the key for another website, as it does with Basic credentials that it has cached."""
+    is_foreign = headers.get("origin", "").startswith(("http", "null")) and not _is_same_origin(headers)
+    return is_foreign and bool(_authorizations(headers, "basic")) and not any(map(headers.get, KEY_HEADERS))
 
 
 def _is_same_origin(headers: Headers) -> bool:
@@ -239,11 +312,10 @@ def _is_same_origin(headers: Headers) -> bool:
     return headers.get("sec-fetch-site") == "same-origin" or headers.get("origin", "").lower() in public
 
 
-def _no_key() -> NotAllowed:
+def _no_key_behind_proxy() -> NotAllowed:
     return NotAllowed(
-        "the API key is missing or wrong",
-        expected=" or ".join(("`Authorization: Bearer KEY`", *(f"`{name}: KEY`" for name in KEY_HEADERS))),
-        do="ask the node's operator for the key",
+        "this request came through a proxy, and its API key is missing or wrong",
+        do="ask the node's operator for a key from `meshinfer keys add`; the owner needs `meshinfer config set api_key`",
     )
 
 

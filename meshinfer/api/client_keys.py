@@ -1,7 +1,7 @@
 """Keys for clients. Such a key generates, embeds and lists models at every node, and administers nothing.
 
 A key is a record of the mesh's registry (`wire.model_records`), which has only its SHA-256. A key has 192 random bits, so the
-hash needs no salt. A route is closed to clients unless its description has `for_clients`.
+hash needs no salt. `access` lists the routes that it may use.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
 KEY_PREFIX = "mi-"
 """Tells a client's key from the placeholders that programs send to a node without a key."""
 ID_DIGITS = 16
+ANONYMOUS = "anonymous"
+"""The key id of all callers that have neither a key nor the owner's rights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ def valid_keys(records: Iterable[ModelRecord]) -> list[ModelRecord]:
 
 def client_key_id(request: Request) -> str:
     """The id of the client's key with which the request was admitted. Empty: it has the owner's rights."""
-    return request.scope.get("state", {}).get("client_key_id", "")
+    return request.scope.get("state", {}).get("client_key_id", ANONYMOUS)
 
 
 def closed_to_clients(app: ASGIApp) -> ASGIApp:

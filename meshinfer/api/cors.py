@@ -26,6 +26,9 @@ _HOST = re.compile(r"[a-z0-9._-]+|[0-9a-f:.]+")
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 _METHODS = "GET, POST, PUT, DELETE, HEAD, OPTIONS"
 _READABLE = "x-request-id, retry-after, x-should-retry, x-meshinfer-warning, x-meshinfer-dropped-messages"
+_PROXY_HEADER = re.compile(
+    r"(x-)?forwarded(-.+)?|via|cdn-loop|(.+-)?(real|client|connecting)-ip|(x-original|x-envoy|tailscale|ngrok)-.+|cf-ray"
+)
 
 
 def parse_origin(text: str) -> str:
@@ -80,6 +83,11 @@ def forwarded(request: Headers, field: Literal["host", "proto"]) -> str:
         if name.strip().lower() == field:
             return value.strip().strip('"').lower()
     return request.get(f"x-forwarded-{field}", "").partition(",")[0].strip().lower()
+
+
+def has_proxy_headers(request: Headers) -> bool:
+    """Whether a reverse proxy, a tunnel or a CDN has marked the request."""
+    return any(map(_PROXY_HEADER.fullmatch, request.keys()))
 
 
 def is_preflight(method: str, request: Headers) -> bool:

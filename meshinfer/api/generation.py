@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import trio
 
@@ -92,6 +92,7 @@ class Generation:
         metrics: Metrics,
         random_bits: Callable[[int], int] = secrets.randbits,
         images: ImageReader | None = None,
+        client_key_id: str = "",
     ) -> None:
         """`request_id` has 32 hex digits and is also the session id of the first completion."""
         self.ask = replace(ask, truncates=True) if ask.may_truncate and settings.truncate_chats else ask
@@ -100,7 +101,9 @@ class Generation:
         """The most sessions that run at the same time."""
         self.model: TextSide | None = None
         """Set before the first `TextPiece` is reported."""
-        self.progress = RequestProgress(request_id, ask.model_id, trio.current_time())
+        self.client_key_id: Final = client_key_id
+        """The authenticated caller, and so the salt of the prefix cache. Empty: the owner."""
+        self.progress = RequestProgress(request_id, ask.model_id, trio.current_time(), client_key_id=client_key_id)
         self.client = ""
         """See `GenerateRequest.client`."""
         self.stores_cache = True
@@ -303,7 +306,7 @@ class Generation:
                 shares_caches=ask.exact_prompt is None or ask.exact_prompt.uses_mesh,
                 guesses=ask.exact_prompt is None or ask.exact_prompt.guesses,
                 client=self.client,
-                cache_salt=self.progress.client_key_id,
+                cache_salt=self.client_key_id,
                 outline=prompt.outline,
                 stores_cache=self.stores_cache,
                 images=prompt.images,
@@ -438,8 +441,8 @@ class InFlight:
                 expected=f"at most {self.limit} at once",
                 do="try again in a moment, or ask another node",
             )
-        if key_id := generation.progress.client_key_id:
-            own = (each for each in self._by_id.values() if each.progress.client_key_id == key_id)
+        if key_id := generation.client_key_id:
+            own = (each for each in self._by_id.values() if each.client_key_id == key_id)
             held = sum(each.concurrent_sessions for each in own)
             require_share(held, generation.concurrent_sessions, self.limit - self.sessions)
         self._by_id[request_id] = generation

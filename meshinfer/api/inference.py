@@ -36,7 +36,6 @@ from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
-from meshinfer.api.spec.endpoints import described
 from meshinfer.api.tokenize import TokenisingApi
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import SessionId
@@ -121,7 +120,14 @@ class InferenceApi:
                 ask = replace(ask, model_id=meant.model_id)
                 await self._provide(meant, ask, may_store=not key_id)
             generation = Generation(
-                ask, request_id, self._backend, self._library, self._settings, self._metrics, images=self._images
+                ask,
+                request_id,
+                self._backend,
+                self._library,
+                self._settings,
+                self._metrics,
+                images=self._images,
+                client_key_id=key_id,
             )
             generation.given = given_parameters(given)
             if meant:
@@ -131,7 +137,7 @@ class InferenceApi:
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
             generation.progress.client = client_name(program)
-            generation.client, generation.progress.client_key_id = client_key(request), key_id
+            generation.client = client_key(request)
             # Codex recognises a full context only in `response.failed`; other clients expect the status.
             is_codex = path == "/v1/responses" and "codex" in f"{program} {request.headers.get('originator')}".lower()
             return GenerationResponse(
@@ -147,14 +153,13 @@ class InferenceApi:
         elif not (ask.unload and ask.max_new_tokens == 0):
             await taken(self._backend, meant, may_store=may_store)
 
-    @described(for_clients=True)
     async def _cancel(self, request: Request) -> Response:
         """Cancel all choices of a request, by the id of its response or its x-request-id header."""
         named = request.path_params["request_id"]
         match = _REQUEST_ID.fullmatch(named)
         cancelled = False
         generation, key_id = match and self._in_flight.find(match[1]), client_key_id(request)
-        if match and (not key_id or (generation and generation.progress.client_key_id == key_id)):
+        if match and (not key_id or (generation and generation.client_key_id == key_id)):
             for session_id in generation.session_ids if generation else (SessionId(match[1]),):
                 cancelled = await self._backend.cancel(session_id) or cancelled
         if not cancelled:

@@ -71,7 +71,7 @@ class ModelsApi(Endpoints):
         self._backend = backend
         self._started = started
 
-    @route("GET", "/v1/models", answer=ModelsAnswer, for_clients=True)
+    @route("GET", "/v1/models", answer=ModelsAnswer)
     async def _list(self, request: Request) -> Response:
         """The models of the mesh, for clients of OpenAI and Anthropic."""
         del request
@@ -79,7 +79,7 @@ class ModelsApi(Endpoints):
         facts = await self._facts(held)
         return await json_made_in_thread(lambda: self._page(held, facts, names))
 
-    @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer, for_clients=True)
+    @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
         name = request.path_params["model_id"]
@@ -97,7 +97,7 @@ class ModelsApi(Endpoints):
     async def _stored_parameters(self, model_id: ModelId) -> dict[str, Any]:
         return (await trio.to_thread.run_sync(stored_settings, await self._backend.text_directory(model_id))).parameters
 
-    @route("GET", "/models", answer=CatalogueAnswer, for_clients=True)
+    @route("GET", "/models", answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:
         """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
         del request

@@ -16,12 +16,14 @@ the two with which its browser proved the key, and counts for those, but for no 
     TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
 
 The token of a client has the id of its key. It is signed for another purpose, so that earlier releases reject it.
+Its cookie also has a signature of the key's whole hash, which is the only secret on a node without an API key.
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 import time
 from collections.abc import Callable
@@ -76,6 +78,10 @@ class SignInCookies:
         wanted = self._sign(f"address {token} {at}").encode()
         return at is None or any(hmac.compare_digest(address.encode(), wanted) for address in addresses)
 
+    def has_cookie(self, headers: Headers) -> bool:
+        """Whether the request has this node's cookie, valid or not."""
+        return any(self._cookie(headers))
+
     def client_key_id(self, headers: Headers) -> str:
         """The id of the client's key with which the cookie was made. Empty for any other request."""
         token, *_ = self._cookie(headers)
@@ -103,6 +109,8 @@ class SignInCookies:
 
     def _is_valid(self, purpose: str, token: str, since: float = 0.0) -> bool:
         facts, _, signature = token.rpartition(".")
+        if not re.match(r"([0-9]{1,16}\.){2}", facts):  # without an API key, anybody can sign any text
+            return False
         if not hmac.compare_digest(signature.encode(), self._sign(f"{purpose} {facts}").encode()):
             return False
         made, seconds = (int(part) for part in facts.split(".")[:2])
@@ -130,20 +138,20 @@ class SignInApi(Endpoints):
         """Sign a browser in, with the API key, a client's key or the secret of a one-time link."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
         key, link = str(body.get("key", "")), str(body.get("link", ""))
-        if link and not self._cookies.use_link(link):
+        if link and not (self._key and self._cookies.use_link(link)):
             raise NotAllowed(
                 "this link was already used, or has expired",
                 expected="a link that `meshinfer up` printed less than an hour ago",
                 do="type the API key, or start the node again for a new link",
             )
-        key_id = ""
-        if not link and not hmac.compare_digest(key.encode(), self._key):
+        key_id, signed = "", [host_name(request.headers.get("host", "")), _page_origin(request)]
+        if not link and not (self._key and hmac.compare_digest(key.encode(), self._key)):
             record = self._registry.find(CLIENT_KEY, hash_of(key.strip()))
             if record is None or not record.label:
                 raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
             key_id = ClientKey.of(record).key_id
-        host = host_name(request.headers.get("host", ""))
-        cookie = self._cookies.new_cookie(host, _page_origin(request), client_key_id=key_id)
+            signed.append(record.key)
+        cookie = self._cookies.new_cookie(*signed, client_key_id=key_id)
         return self._with_cookie(request, cookie, COOKIE_SECONDS)
 
     @route("POST", "/page/sign-out", status=204, media_types=())

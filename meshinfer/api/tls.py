@@ -10,11 +10,13 @@ from __future__ import annotations
 import ipaddress
 import logging
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NoReturn
 
+import trio
 from cryptography import x509
 from starlette.datastructures import URL
 from starlette.responses import RedirectResponse
@@ -28,6 +30,11 @@ from meshinfer.config import Settings
 
 log = logging.getLogger("meshinfer.http")
 
+WATCH_SECONDS = 3600.0
+"""Interval of the check for expiry. Raising it delays the warning after a laptop wakes up."""
+EXPIRY_NOTICE = timedelta(days=14)
+"""At most a quarter of a certificate's lifetime, because ACME clients renew when a third is left."""
+
 
 class ApiCertificate:
     """A certificate chain and its private key, in PEM. One file may have both."""
@@ -36,8 +43,9 @@ class ApiCertificate:
         """Raises BadInput if the files cannot be used."""
         self._certificate, self._key = certificate, key or certificate
         self._stamps = self._read_stamps()
-        self._context, self.host = self._load()
-        """`host` is the first name or address in the certificate that is no wildcard; empty if there is none."""
+        self._context, self._leaf = self._load()
+        self.host = _host_of(self._leaf)
+        """The first name or address in the certificate that is no wildcard; empty if there is none."""
 
     @classmethod
     def of(cls, settings: Settings) -> ApiCertificate | None:
@@ -51,17 +59,30 @@ class ApiCertificate:
         if (stamps := self._read_stamps()) != self._stamps:
             self._stamps = stamps
             try:
-                self._context, _ = self._load()
+                self._context, self._leaf = self._load()
             except BadInput as error:
                 log.warning("the API keeps its previous certificate: %s", error.what)
         return self._context
+
+    async def watch(self, now: Callable[[], datetime] = lambda: datetime.now(UTC)) -> NoReturn:
+        """Warn once a day while the certificate is about to expire, or has expired."""
+        reported = None
+        while True:
+            self.context()  # the files may have been renewed since the last connection
+            end = self._leaf.not_valid_after_utc
+            left = end - now()
+            if left < min(EXPIRY_NOTICE, (end - self._leaf.not_valid_before_utc) / 4) and left.days != reported:
+                reported = left.days
+                state = "has expired" if left.days < 0 else f"expires on {end:%Y-%m-%d}"
+                log.warning("%s %s, so clients will reject it; renew it", self._certificate, state)
+            await trio.sleep(WATCH_SECONDS)
 
     def _read_stamps(self) -> list[tuple[int, int]]:
         with suppress(OSError):
             return [(each.st_mtime_ns, each.st_size) for each in (self._certificate.stat(), self._key.stat())]
         return []
 
-    def _load(self) -> tuple[ssl.SSLContext, str]:
+    def _load(self) -> tuple[ssl.SSLContext, x509.Certificate]:
         try:
             leaf = x509.load_pem_x509_certificates(_read(self._certificate))[0]
         except ValueError:
@@ -85,9 +106,7 @@ class ApiCertificate:
                 f"{self._key} is not the key of {self._certificate} ({getattr(error, 'reason', None) or error})",
                 do="check tls_cert and tls_key",
             ) from error
-        if leaf.not_valid_after_utc < datetime.now(UTC):
-            log.warning("%s has expired, so clients will reject it; renew it", self._certificate)
-        return context, _host_of(leaf)
+        return context, leaf
 
 
 def _read(path: Path) -> bytes:

@@ -85,7 +85,7 @@ class TokenisingApi(Endpoints):
     def __init__(self, backend: Backend, settings: Settings, library: TextLibrary) -> None:
         self._backend, self._settings, self._library = backend, settings, library
 
-    @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens, for_clients=True)
+    @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:
         """The tokens of a text or a conversation."""
         body, meant, model = await self._read(request, _TokenizeBody)
@@ -101,7 +101,7 @@ class TokenisingApi(Endpoints):
 
         return await json_made_in_thread(answer)
 
-    @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text, for_clients=True)
+    @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text)
     async def _detokenize(self, request: Request) -> Response:
         """The text of tokens, with special tokens by name."""
         body, meant, model = await self._read(request, _DetokenizeBody)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import math
+import re
 import socket
 import ssl
 import time
@@ -15,7 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
@@ -38,11 +39,35 @@ _ANSWER_SECONDS = 60.0
 # Longest delay of a Ctrl-C on systems where it does not end a wait for a socket.
 _SLICE_SECONDS = 0.1
 
+_logins: dict[str, tuple[str, str]] = {}
+"""Name and key by URL. Commands print their URL in many places, so they get it without these."""
+
 
 class NoAgent(MeshinferError):
     """There is no agent at this address or in this home."""
 
     code = "no_agent"
+
+
+def without_login(url: str) -> str:
+    """`url` without `name:KEY@`, also if it is malformed."""
+    return re.sub(r"^(\s*\w+://)?.*@", r"\1", url, flags=re.DOTALL)
+
+
+def take_login(url: str) -> str:
+    """`url` without `name:KEY@`. Requests to the result still send both, since a proxy may ask for them."""
+    parts = urlsplit(url)
+    bare = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    _logins.pop(bare, None)
+    if parts.username or parts.password:
+        _logins[bare] = unquote(parts.username or ""), unquote(parts.password or "")
+    return bare
+
+
+def login_key(url: str) -> str:
+    """The key that `take_login` has removed from `url`; empty if there was none."""
+    name, key = _logins.get(url, ("", ""))
+    return key or name
 
 
 def http_client(url: str, api_key: str) -> httpx.Client:
@@ -84,9 +109,12 @@ def client_options(url: str, api_key: str) -> dict[str, Any]:
     """Arguments of an httpx client, synchronous or not, for the agent at `url`."""
     import httpx
 
+    login = _logins.get(url)
+    header = {"x-api-key": api_key.encode()} if login else {"Authorization": f"Bearer {api_key}"}
     return {
+        "auth": login,
         "base_url": url.rstrip("/"),
-        "headers": {"Authorization": f"Bearer {api_key}"} if api_key else {},
+        "headers": header if api_key else {},
         "timeout": httpx.Timeout(_ANSWER_SECONDS, connect=_CONNECT_SECONDS),
         "trust_env": False,  # do not use an internet proxy for agents on the local network
         "verify": _verification(url),
@@ -147,7 +175,8 @@ def stream_lines(url: str, api_key: str, path: str, body: Any) -> Generator[dict
             yield from map(checked_event, lines)
         except (httpx.RemoteProtocolError, httpx.ReadError) as error:
             raise PeerLost(
-                f"the agent at {url} ended in the middle", do="start it again with `meshinfer up`, and try again"
+                f"the agent at {without_login(url)} ended in the middle",
+                do="start it again with `meshinfer up`, and try again",
             ) from error
 
 
@@ -222,7 +251,7 @@ def answer_of(response: httpx.Response, url: str) -> Any:
         body = response.json()
     except ValueError as error:
         raise ProtocolError(
-            f"{url} returned status {response.status_code} with a body that is not JSON",
+            f"{without_login(url)} returned status {response.status_code} with a body that is not JSON",
             expected="a meshinfer agent",
             do="check --api; another program may use this port",
         ) from error
@@ -240,7 +269,7 @@ def error_of(body: Any, status: int) -> MeshinferError:
     if status == 401:
         return MeshinferError(
             "this agent requires an API key, and the key is missing or wrong",
-            do="pass the key with which the agent was started, with --api-key or MESHINFER_API_KEY",
+            do="pass the agent's key or one from `meshinfer keys add`, with --api-key or MESHINFER_API_KEY",
         )
     kind = ERRORS_BY_CODE.get(code, MeshinferError)
     return kind(message.rstrip("."))
@@ -250,6 +279,7 @@ def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferErr
     """The error to show for a failed connection to the agent."""
     import httpx
 
+    url = without_login(url)
     if rejected := rejected_certificate(error):
         return PeerLost(f"{url} cannot be reached: {rejected}", do=TRUST_REMEDY)
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):

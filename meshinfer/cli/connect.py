@@ -8,6 +8,7 @@ import typer
 
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import login_key
 from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context
 from meshinfer.cli.coding_agents import CODING_AGENTS, models_to_use, warn_of_short_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
@@ -41,7 +42,8 @@ def connect(
     url = agent_url(api, home)
     chosen = meant_model(url, api_key, model).name if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
     context = usable_context(url, api_key, chosen) or AGENT_CONTEXT
-    values = {"address": url, "model": chosen, "key": api_key or "unused", "context": str(context)}
+    key = "YOUR_API_KEY" if login_key(url) else api_key or "unused"
+    values = {"address": url, "model": chosen, "key": key, "context": str(context)}
     known = known.for_shell(user_shell())
     if "vision" in model_capabilities(url, api_key).get(chosen, ()):
         known = known.with_images()

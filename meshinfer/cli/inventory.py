@@ -118,9 +118,10 @@ def ps(
         state = waiting_text(each["model_id"], awaited) or _state(each)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)
+        size = sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])
         table.add_row(
             each["model_id"],
-            format_bytes(sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])),
+            format_bytes(size) if size or nodes else "-",  # a guest sees neither
             printable("; ".join(dict.fromkeys(processors))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
             "-" if is_embedder(each) else str(cache_tokens(each["placement"])),

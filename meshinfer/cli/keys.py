@@ -42,6 +42,8 @@ def add(
         steps += "`meshinfer config set api_host 0.0.0.0` and `meshinfer restart`"
         err.print("It is not shown again.")
         warn(with_home(f"Other machines cannot reach the API of any node yet. To open this one, run {steps}.", home))
+        if not api_key:
+            warn("Also set api_key before you use a proxy or a tunnel: its users may otherwise get the owner's rights.")
         return
     err.print(printable(f"It is not shown again. It works at {', '.join(answer['urls'])}."), soft_wrap=True)
     if err.is_terminal and keeps_unicode(err.file):

@@ -17,6 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
+from meshinfer.cli.agent_client import login_key, take_login, without_login
 from meshinfer.cli.settings import seconds_or_zero
 from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.cli.shell_completion import mesh_models
@@ -131,7 +132,7 @@ def api_url(text: str) -> str:
         parts, is_valid = None, False
     if parts is None or not is_valid:
         raise BadInput(
-            f"{text!r} is not an address of an agent",
+            f"{without_login(text)!r} is not an address of an agent",
             expected=f"http://HOST:PORT, HOST:PORT or HOST, such as {DEFAULT_API_URL}",
             do="`meshinfer up` prints the address as API; check --api and MESHINFER_API",
         )
@@ -183,11 +184,17 @@ def home_named(context: typer.Context) -> Path | None:
     return context.meta.get(_HOME)
 
 
+def _note_login(api: str | None) -> str | None:
+    return api and take_login(api)
+
+
 def _key_or_stored(context: typer.Context, key: str) -> str:
-    """`key`, or else the key in the home's settings. That one is never sent to another agent than the home's."""
+    """`key`, or that in the address, or that in the home's settings. The last is never sent to another agent than the home's."""
     if key or context.resilient_parsing:
         return key
     home, api = home_or_default(home_named(context)), context.params.get("api")
+    if api and login_key(api):
+        return login_key(api)
     stored = stored_api_key(home)
     if stored and api:
         own = urlsplit(api_of(home) or "")
@@ -325,6 +332,7 @@ ApiOption = Annotated[
         "--api",
         envvar="MESHINFER_API",
         parser=api_url,
+        callback=_note_login,
         is_eager=True,  # `_key_or_stored` needs it
         metavar="ADDRESS",
         show_default="the agent of the home",

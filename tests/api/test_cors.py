@@ -101,5 +101,5 @@ async def test_the_cookie_is_not_enough_at_another_address(tmp_path: Path):
 @pytest.mark.parametrize(("allowed", "statuses"), [((), [403] * 4), (("mesh.example",), [200, 200, 200, 403])])
 async def test_without_a_key_a_proxy_has_to_be_named(tmp_path: Path, allowed: tuple[str, ...], statuses: list[int]):
     async with running(tmp_path, allow_hosts=allowed) as server:
-        found = [await server.http("GET", "/state", headers=proxy | {"origin": PUBLIC}) for proxy in PROXIES.values()]
+        found = [await server.http("GET", "/models", headers=proxy | {"origin": PUBLIC}) for proxy in PROXIES.values()]
     assert [response.status_code for response in found] == statuses

@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 import trio
+import trio.testing
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -78,6 +79,16 @@ async def test_other_machines_cannot_use_plain_http(tmp_path: Path, monkeypatch:
         refused = await client.get(f"http://localhost:{port}/v1/models", headers={"x-api-key": "secret"})
         assert (refused.status_code, f"https://localhost:{port}" in refused.text) == (403, True)
         assert (await client.get(f"http://localhost:{port}/")).headers["location"] == f"https://localhost:{port}"
+
+
+async def test_expiry_is_reported_while_the_agent_runs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, autojump_clock: trio.testing.MockClock
+) -> None:
+    certificate, start = ApiCertificate(*write_certificate(tmp_path)), datetime.now(UTC)
+    for hours, expected in ((11, []), (30, ["expires on", "has expired"])):
+        with trio.move_on_at(hours * 3600):
+            await certificate.watch(lambda: start + timedelta(seconds=autojump_clock.current_time()))
+        assert all(text in message for text, message in zip(expected, caplog.messages, strict=True))
 
 
 async def test_a_renewed_certificate_is_used_once_both_files_are_there(tmp_path: Path) -> None:

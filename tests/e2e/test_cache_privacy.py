@@ -22,7 +22,7 @@ SECRET = "zebra-quartz-4711"
 MESSAGES = [{"role": "user", "content": f"The password is {SECRET}. " * 8}]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp_path: Path) -> None:
     source = write_tiny_text(tmp_path / MODEL)
     write_weights(source, "qwen3_5", vocab_size=272)

@@ -151,7 +151,6 @@ def test_a_missing_path_is_named_with_its_remedy(room: Room) -> None:
     wait_for("the warning ends", SETTLE_SECONDS, lambda: path not in command(room, "anna", "doctor"))
 
 
-@pytest.mark.slow
 def test_a_non_member_gets_no_relay_and_causes_no_dial(room: Room, tmp_path: Path) -> None:
     """Both need a call, and so a connection, or a token."""
     start(room, "anna", "open")

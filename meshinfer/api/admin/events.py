@@ -25,12 +25,12 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 import meshinfer
-from meshinfer.api.admin.instances import instance_to_json
+from meshinfer.api.admin.instances import instance_for_guest, instance_to_json
 from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
-from meshinfer.api.client_keys import ClientKey, client_key_id, valid_keys
+from meshinfer.api.client_keys import ANONYMOUS, ClientKey, client_key_id, valid_keys
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.routing import Endpoints, route
@@ -58,13 +58,14 @@ class EventsApi(Endpoints):
     def __init__(self, backend: Backend, requests: RecentRequests, *, key_needed: bool) -> None:
         self._backend, self._requests, self._key_needed = backend, requests, key_needed
 
-    @route("GET", "/events", media_types=(EVENTS,), for_clients=True)
+    @route("GET", "/events", media_types=(EVENTS,))
     async def _events(self, request: Request) -> Response:
         """The state of the mesh, then each change with its reason."""
         headers = {"cache-control": "no-cache, no-transform", "x-accel-buffering": "no"}
         return StreamingResponse(self._stream(client_key_id(request)), media_type=CONTENT_TYPE, headers=headers)
 
     async def _stream(self, key_id: str) -> AsyncGenerator[bytes]:
+        has_key = key_id not in {"", ANONYMOUS}
         clock_offset = time.time() - trio.current_time()
         own, news = self._backend.node_id, News()
         news.own = own
@@ -75,7 +76,7 @@ class EventsApi(Endpoints):
                 "node_id": own,
                 "version": meshinfer.__version__,
                 "time": time.time(),
-                "key_needed": self._key_needed,
+                "key_needed": self._key_needed or has_key,
                 "is_client": bool(key_id),
                 "changed": state,
                 "gone": {},
@@ -85,7 +86,7 @@ class EventsApi(Endpoints):
         sent_at = trio.current_time()
         while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
-            if key_id and all(
+            if has_key and all(
                 ClientKey.of(each).key_id != key_id for each in valid_keys(self._backend.registry.records)
             ):
                 return
@@ -110,7 +111,9 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
     staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
     visible = (one for one in requests.all() if key_id in {"", one.client_key_id})
     shared: State = {
-        "instances": {one.instance_id: instance_to_json(one, topology) for one in instances},
+        "instances": {
+            one.instance_id: instance_for_guest(one) if key_id else instance_to_json(one, topology) for one in instances
+        },
         "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
         "own_models": _own_models(ModelNames((), backend.registry.records)),
         "requests": {one.request_id: one.to_json(clock_offset) for one in visible},

@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Annotated, Any, Literal, NotRequired
 
 import trio
@@ -46,6 +47,7 @@ from meshinfer.api.admin.schemas import (
 )
 from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.body import read_json_object
+from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
 from meshinfer.api.model_lookup import known_model
@@ -277,17 +279,15 @@ class ControlApi(Endpoints):
         placements = list(self._shown.values())
         return await json_made_in_thread(lambda: {"placements": [placement_to_json(each) for each in placements]})
 
-    @route("GET", "/instance", answer=InstancesAnswer, for_clients=True)
+    @route("GET", "/instance", answer=InstancesAnswer)
     async def _instances(self, request: Request) -> Response:
         """All instances, with the state of each seat, and the nodes that models wait for."""
-        del request
         found, topology = self._backend.instances(), self._backend.topology()
         awaited = [_awaited_to_json(each) for each in self._backend.members() if each.awaited_by]
         extras = [each.instance_id for each in found if is_extra_among(each, found)]
         more = {name: value for name, value in {"waiting_for": awaited, "extra_ids": extras}.items() if value}
-        return await json_made_in_thread(
-            lambda: {"instances": [instance_to_json(each, topology) for each in found], **more}
-        )
+        to_json = instance_for_guest if client_key_id(request) else partial(instance_to_json, topology=topology)
+        return await json_made_in_thread(lambda: {"instances": [to_json(each) for each in found], **more})
 
     @route("POST", "/instance", answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
     async def _place(self, request: Request) -> Response:
@@ -521,6 +521,27 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "error": instance.error,
         "seats": seats,
         "placement": placement_to_json(instance.placement),
+    }
+
+
+def instance_for_guest(instance: Instance) -> dict[str, Any]:
+    """What a chat shows of an instance: no devices, memory or load, and no error text, which may name files."""
+
+    def only(fields: dict[str, Any], *names: str) -> dict[str, Any]:
+        return {name: fields[name] for name in names if name in fields}
+
+    whole = instance_to_json(instance)
+    return {
+        **only(whole, "instance_id", "model_id", "epoch", "state", "progress", "seconds_left"),
+        "error": "",
+        "seats": [only(seat, "seat_index", "node_id", "start", "end", "state") for seat in whole["seats"]],
+        "placement": {
+            **only(
+                whole["placement"], "placement_id", "model_id", "model_digest", "layer_count", "strategy", "channel"
+            ),
+            **only(whole["placement"], "context_tokens", "concurrency", "kv_cache", "embedder"),
+            "seats": [only(seat, "node_id", "start", "end") for seat in whole["placement"]["seats"]],
+        },
     }
 
 

@@ -106,7 +106,7 @@ class MessagesBody(Tolerant, SamplingOptions, CacheOptions):
         return self.thinking is not None and self.thinking.type != "disabled"
 
 
-@described(body=MessagesBody, answer=AnthropicMessage, media_types=(JSON, EVENTS), for_clients=True)
+@described(body=MessagesBody, answer=AnthropicMessage, media_types=(JSON, EVENTS))
 def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Generate a chat response, as in Anthropic's API."""
     parsed = parse_messages(body)
@@ -121,7 +121,7 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
     return to_input(parsed), dialect
 
 
-@described(body=MessagesBody, answer=TokenCount, for_clients=True)
+@described(body=MessagesBody, answer=TokenCount)
 def adapt_count(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Count the input tokens of a conversation."""
     parsed = parse_messages({**body, "stream": False})

@@ -95,7 +95,7 @@ class Embeddings(TypedDict):
     warnings: NotRequired[list[str]]
 
 
-@described(body=EmbeddingsBody, answer=Embeddings, for_clients=True)
+@described(body=EmbeddingsBody, answer=Embeddings)
 def adapt_embeddings(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """A vector for each input."""
     body = _parse(given, EmbeddingsBody)
@@ -160,7 +160,7 @@ class OllamaEmbedding(TypedDict):
     embedding: list[float]
 
 
-@described(body=EmbedBody, answer=OllamaEmbeddings, for_clients=True)
+@described(body=EmbedBody, answer=OllamaEmbeddings)
 def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """A normalised vector for each input."""
     body = _parse(given, EmbedBody)
@@ -181,7 +181,7 @@ def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     return replace(ask, wanted_dimensions=body.dimensions), write
 
 
-@described(body=LegacyEmbedBody, answer=OllamaEmbedding, for_clients=True)
+@described(body=LegacyEmbedBody, answer=OllamaEmbedding)
 def adapt_legacy_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """The vector of one text. `/api/embed` has replaced this route."""
     body = _parse(given, LegacyEmbedBody)
@@ -244,7 +244,7 @@ class Ranking(TypedDict):
     warnings: NotRequired[list[str]]
 
 
-@described(body=RerankBody, answer=Ranking, for_clients=True)
+@described(body=RerankBody, answer=Ranking)
 def adapt_rerank(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
     """The documents in the order of their relevance to a query."""
     body = _parse(given, RerankBody)

@@ -72,8 +72,7 @@ class EmbeddingsApi:
                     raise needs_owner("unload a model")
                 ask = replace(ask, keep_alive_seconds=None)
             model_id = await self._model_id(ask, may_store=not key_id)
-            progress = RequestProgress(request.state.request_id, model_id, trio.current_time())
-            progress.client_key_id = key_id
+            progress = RequestProgress(request.state.request_id, model_id, trio.current_time(), client_key_id=key_id)
             progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
             result = await self._run_listed(ask, progress, request)
             if result is None:

@@ -64,13 +64,13 @@ class OllamaModelsApi(Endpoints):
         self._template_checks = trio.CapacityLimiter(2)
         """Each takes a process, and some clients ask about all models at once."""
 
-    @route("GET", "/api/version", for_clients=True)
+    @route("GET", "/api/version")
     async def _version(self, request: Request) -> Response:
         """The version of Ollama whose API this is."""
         del request
         return JSONResponse({"version": VERSION})
 
-    @route("GET", "/api/tags", for_clients=True)
+    @route("GET", "/api/tags")
     async def _tags(self, request: Request) -> Response:
         """The models of the mesh."""
         del request
@@ -96,7 +96,7 @@ class OllamaModelsApi(Endpoints):
         listed = names_in(self._backend).listed(model_id) or {model_id: MeantModel(model_id)}
         return max(listed.items(), key=lambda pair: pair[0].casefold() == last)
 
-    @route("GET", "/api/ps", for_clients=True)
+    @route("GET", "/api/ps")
     async def _loaded(self, request: Request) -> Response:
         """The models that are loaded."""
         del request
@@ -120,7 +120,7 @@ class OllamaModelsApi(Endpoints):
             )
         return JSONResponse({"models": models})
 
-    @route("POST", "/api/show", body=_NamedModel, for_clients=True)
+    @route("POST", "/api/show", body=_NamedModel)
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)

@@ -46,14 +46,14 @@ from meshinfer.wire.requests import Waiting
 CONTENT_TYPE = "application/x-ndjson"
 
 
-@described(body=ChatBody, answer=OllamaChat, media_types=(JSON, LINES), for_clients=True)
+@described(body=ChatBody, answer=OllamaChat, media_types=(JSON, LINES))
 def adapt_ollama_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Generate a chat response, as in Ollama's API."""
     request = parse_chat(body)
     return request.ask, OllamaDialect(request, facts, "chat")
 
 
-@described(body=GenerateBody, answer=OllamaText, media_types=(JSON, LINES), for_clients=True)
+@described(body=GenerateBody, answer=OllamaText, media_types=(JSON, LINES))
 def adapt_ollama_generate(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Generate a response to a prompt, as in Ollama's API."""
     request = parse_generate(body)

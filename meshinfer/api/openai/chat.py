@@ -190,7 +190,7 @@ def _part(part: Any, path: str, at: int, *, in_result: bool) -> Content:
     return (UnreadablePart(part["type"][:64], BadParameter(path, what, expected="text or an image", do="remove it")),)
 
 
-@described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS), for_clients=True)
+@described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS))
 def adapt_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Generate a chat completion, as in OpenAI's API."""
     parsed = parse_chat(body)

@@ -48,7 +48,7 @@ class _CompletionRequest(CompletionBody):
     """Equal to `n`."""
 
 
-@described(body=_CompletionRequest, answer=TextCompletion, media_types=(JSON, EVENTS), for_clients=True)
+@described(body=_CompletionRequest, answer=TextCompletion, media_types=(JSON, EVENTS))
 def adapt_completion(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Continue a text, as in OpenAI's legacy API."""
     parsed, ask = parse_completion(body)

@@ -149,7 +149,9 @@ class Sessions:
         if missing := tuple(dict.fromkeys(size for size in sizes if size not in found)):
             session_id, workload = SessionId(uuid.uuid4().hex), replace(workload, images=True)
             seconds = self._this_node.settings.request_deadline_seconds
-            request = GenerateRequest(session_id, model_id, (), 1, (), Sampling(seed=0), workload, seconds)
+            request = GenerateRequest(
+                session_id, model_id, (), 1, (), Sampling(seed=0), workload, seconds, cache_salt=""
+            )
             query = partial(LayoutQuery, sizes=missing, found=found, cache=self._layouts, version=version)
             async with self._serve(request, query) as events:
                 async for _ in events:

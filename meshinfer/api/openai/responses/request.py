@@ -127,7 +127,7 @@ class ResponsesApi(Endpoints):
     def __init__(self, memory: ResponseMemory | None = None) -> None:
         self._memory = memory or ResponseMemory()
 
-    @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS), for_clients=True)
+    @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS))
     def adapt(self, body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
         """Generate a response, as in OpenAI's Responses API."""
         parsed = parse_responses(body)
@@ -186,13 +186,13 @@ class ResponsesApi(Endpoints):
         except BadParameter:
             return {**item, "type": "item_reference"}
 
-    @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse, for_clients=True)
+    @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse)
     async def _get(self, request: Request) -> Response:
         """A response that this node has stored."""
         response = self._memory.get(request.path_params["response_id"], client_key_id(request))
         return await json_made_in_thread(lambda: response)
 
-    @route("DELETE", "/v1/responses/{response_id}", for_clients=True)
+    @route("DELETE", "/v1/responses/{response_id}")
     async def _delete(self, request: Request) -> Response:
         """Delete a stored response."""
         response_id = request.path_params["response_id"]
