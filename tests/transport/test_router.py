@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,8 +29,8 @@ async def three(tmp_path: Path) -> AsyncIterator[list[RoutedNode]]:
         yield nodes
 
 
-async def check_channel(source: RoutedNode, target: RoutedNode) -> None:
-    """Data passes in both directions, and so does the channel's end."""
+async def check_channel(source: RoutedNode, target: RoutedNode) -> bytes:
+    """Data passes in both directions, and so does the channel's end. Returns the data."""
     ends, data = await source.open_channel(target), os.urandom(2**20)
     with closing(ends[0]), closing(ends[1]):
         for sender, receiver in (ends, ends[::-1]):
@@ -40,6 +40,7 @@ async def check_channel(source: RoutedNode, target: RoutedNode) -> None:
                 assert await trio.to_thread.run_sync(receive_exactly, receive, len(data)) == data
         ends[0].shut_down()
         assert await trio.to_thread.run_sync(ends[1].recv_into, memoryview(bytearray(1)), PATIENCE_SECONDS) == 0
+    return data
 
 
 async def greet_port(node: RoutedNode, token: bytes) -> None:
@@ -84,6 +85,44 @@ async def test_calls_are_relayed_until_a_direct_dial_succeeds(three: list[Routed
     await check_channel(ben, anna)
     await anna.meet(ben)
     await until(lambda: ben.router.channel_relay(anna.node_id) is None)
+
+
+async def test_a_relay_reads_neither_calls_nor_channels(
+    three: list[RoutedNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    anna, ben, carl = three
+    seen, secret = bytearray(), b"the password is zebra"
+
+    async def copy(source: trio.SocketStream, target: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            async for piece in source:
+                seen.extend(piece)
+                await target.send_all(piece)
+        with suppress(trio.BrokenResourceError):
+            await target.send_eof()
+
+    async def record(*ends: trio.SocketStream) -> None:
+        async with ends[0], ends[1], trio.open_nursery() as copies:
+            copies.start_soon(copy, *ends)
+            copies.start_soon(copy, *ends[::-1])
+
+    async with trio.open_nursery() as nursery:
+
+        async def splice(_self: object, *ends: trio.SocketStream) -> None:
+            nursery.start_soon(record, *(trio.SocketStream(end.socket.dup()) for end in ends))
+
+        monkeypatch.setattr("meshinfer.transport.router._RelayProcess.splice", splice)
+        for node in (anna, ben):
+            await node.meet(carl)
+            node.has_firewall = True
+        anna.transport.serve("echo", echo)
+        await anna.router.connect_through(carl.node_id, ben.node_id)
+        await until(lambda: ben.router.control_relay(anna.node_id) == carl.node_id)
+        assert await ben.transport.call(anna.node_id, "echo", secret, PATIENCE_SECONDS) == secret
+        data = await check_channel(ben, anna)
+        nursery.cancel_scope.cancel()
+    assert len(seen) > 2 * len(data)
+    assert (seen.count(secret), seen.count(data[:32])) == (0, 0)
 
 
 async def test_only_a_connected_node_without_a_route_counts_as_blocked(three: list[RoutedNode]) -> None:
