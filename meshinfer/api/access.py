@@ -14,7 +14,7 @@ from meshinfer.api.protocols import KEY_HEADERS
 from meshinfer.api.spec.endpoints import description_of
 
 
-class Role(IntEnum):
+class ApiRole(IntEnum):
     """Each role has the rights of those before it."""
 
     STRANGER = 0
@@ -23,95 +23,97 @@ class Role(IntEnum):
     OWNER = 2
 
 
-ACCESS: Mapping[str, Role] = {
-    "GET /": Role.STRANGER,
-    "GET /docs": Role.STRANGER,
-    "GET /healthz": Role.STRANGER,
-    "GET /openapi.json": Role.STRANGER,
-    "POST /page/sign-in": Role.STRANGER,
-    "POST /page/sign-out": Role.STRANGER,
-    "GET /page/{name:path}": Role.STRANGER,
-    "GET /readyz": Role.STRANGER,
-    "POST /api/chat": Role.GUEST,
-    "POST /api/embed": Role.GUEST,
-    "POST /api/embeddings": Role.GUEST,
-    "POST /api/generate": Role.GUEST,
-    "GET /api/ps": Role.GUEST,
-    "POST /api/show": Role.GUEST,
-    "GET /api/tags": Role.GUEST,
-    "GET /api/version": Role.GUEST,
-    "POST /detokenize": Role.GUEST,
-    "GET /events": Role.GUEST,
-    "GET /instance": Role.GUEST,
-    "GET /models": Role.GUEST,
-    "POST /tokenize": Role.GUEST,
-    "POST /v1/cancel/{request_id}": Role.GUEST,
-    "POST /v1/chat/completions": Role.GUEST,
-    "POST /v1/completions": Role.GUEST,
-    "POST /v1/embeddings": Role.GUEST,
-    "POST /v1/messages": Role.GUEST,
-    "POST /v1/messages/count_tokens": Role.GUEST,
-    "GET /v1/models": Role.GUEST,
-    "GET /v1/models/{model_id:path}": Role.GUEST,
-    "POST /v1/rerank": Role.GUEST,
-    "POST /v1/responses": Role.GUEST,
-    "DELETE /v1/responses/{response_id}": Role.GUEST,
-    "GET /v1/responses/{response_id}": Role.GUEST,
-    "POST /v2/rerank": Role.GUEST,
-    "POST /api/copy": Role.OWNER,
-    "POST /api/create": Role.OWNER,
-    "DELETE /api/delete": Role.OWNER,
-    "POST /api/pull": Role.OWNER,
-    "POST /bench/completions": Role.OWNER,
-    "DELETE /cache": Role.OWNER,
-    "GET /cache": Role.OWNER,
-    "PUT /cache": Role.OWNER,
-    "POST /instance": Role.OWNER,
-    "GET /instance/previews": Role.OWNER,
-    "GET /instance/previews/latest": Role.OWNER,
-    "DELETE /instance/{instance_id}": Role.OWNER,
-    "GET /instance/{instance_id}": Role.OWNER,
-    "POST /invitation": Role.OWNER,
-    "GET /keys": Role.OWNER,
-    "POST /keys": Role.OWNER,
-    "DELETE /keys/{name}": Role.OWNER,
-    "DELETE /loads/{model_id:path}": Role.OWNER,
-    "GET /members": Role.OWNER,
-    "DELETE /members/{node:path}": Role.OWNER,
-    "GET /members/{node:path}": Role.OWNER,
-    "GET /metrics": Role.OWNER,
-    "POST /models/fetch": Role.OWNER,
-    "GET /models/forms": Role.OWNER,
-    "GET /models/found": Role.OWNER,
-    "POST /models/pull": Role.OWNER,
-    "DELETE /models/{model:path}": Role.OWNER,
-    "GET /node_id": Role.OWNER,
-    "DELETE /pause": Role.OWNER,
-    "GET /pause": Role.OWNER,
-    "PUT /pause": Role.OWNER,
-    "GET /pulls": Role.OWNER,
-    "DELETE /pulls/{model:path}": Role.OWNER,
-    "GET /state": Role.OWNER,
-    "GET /topology": Role.OWNER,
-    "GET /topology/losses": Role.OWNER,
-    "GET /topology/remarks": Role.OWNER,
+ACCESS: Mapping[str, ApiRole] = {
+    "GET /": ApiRole.STRANGER,
+    "GET /docs": ApiRole.STRANGER,
+    "GET /healthz": ApiRole.STRANGER,
+    "GET /openapi.json": ApiRole.STRANGER,
+    "POST /page/sign-in": ApiRole.STRANGER,
+    "POST /page/sign-out": ApiRole.STRANGER,
+    "GET /page/{name:path}": ApiRole.STRANGER,
+    "GET /readyz": ApiRole.STRANGER,
+    "POST /api/chat": ApiRole.GUEST,
+    "POST /api/embed": ApiRole.GUEST,
+    "POST /api/embeddings": ApiRole.GUEST,
+    "POST /api/generate": ApiRole.GUEST,
+    "GET /api/ps": ApiRole.GUEST,
+    "POST /api/show": ApiRole.GUEST,
+    "GET /api/tags": ApiRole.GUEST,
+    "GET /api/version": ApiRole.GUEST,
+    "POST /detokenize": ApiRole.GUEST,
+    "GET /events": ApiRole.GUEST,
+    "GET /instance": ApiRole.GUEST,
+    "GET /models": ApiRole.GUEST,
+    "POST /tokenize": ApiRole.GUEST,
+    "POST /v1/cancel/{request_id}": ApiRole.GUEST,
+    "POST /v1/chat/completions": ApiRole.GUEST,
+    "POST /v1/completions": ApiRole.GUEST,
+    "POST /v1/embeddings": ApiRole.GUEST,
+    "POST /v1/messages": ApiRole.GUEST,
+    "POST /v1/messages/count_tokens": ApiRole.GUEST,
+    "GET /v1/models": ApiRole.GUEST,
+    "GET /v1/models/{model_id:path}": ApiRole.GUEST,
+    "POST /v1/rerank": ApiRole.GUEST,
+    "POST /v1/responses": ApiRole.GUEST,
+    "DELETE /v1/responses/{response_id}": ApiRole.GUEST,
+    "GET /v1/responses/{response_id}": ApiRole.GUEST,
+    "POST /v2/rerank": ApiRole.GUEST,
+    "POST /api/copy": ApiRole.OWNER,
+    "POST /api/create": ApiRole.OWNER,
+    "DELETE /api/delete": ApiRole.OWNER,
+    "POST /api/pull": ApiRole.OWNER,
+    "POST /bench/completions": ApiRole.OWNER,
+    "DELETE /cache": ApiRole.OWNER,
+    "GET /cache": ApiRole.OWNER,
+    "PUT /cache": ApiRole.OWNER,
+    "POST /instance": ApiRole.OWNER,
+    "GET /instance/previews": ApiRole.OWNER,
+    "GET /instance/previews/latest": ApiRole.OWNER,
+    "DELETE /instance/{instance_id}": ApiRole.OWNER,
+    "GET /instance/{instance_id}": ApiRole.OWNER,
+    "POST /invitation": ApiRole.OWNER,
+    "GET /keys": ApiRole.OWNER,
+    "POST /keys": ApiRole.OWNER,
+    "DELETE /keys/{name}": ApiRole.OWNER,
+    "DELETE /loads/{model_id:path}": ApiRole.OWNER,
+    "GET /members": ApiRole.OWNER,
+    "DELETE /members/{node:path}": ApiRole.OWNER,
+    "GET /members/{node:path}": ApiRole.OWNER,
+    "GET /metrics": ApiRole.OWNER,
+    "POST /models/fetch": ApiRole.OWNER,
+    "GET /models/forms": ApiRole.OWNER,
+    "GET /models/found": ApiRole.OWNER,
+    "POST /models/pull": ApiRole.OWNER,
+    "DELETE /models/{model:path}": ApiRole.OWNER,
+    "GET /node_id": ApiRole.OWNER,
+    "DELETE /pause": ApiRole.OWNER,
+    "GET /pause": ApiRole.OWNER,
+    "PUT /pause": ApiRole.OWNER,
+    "GET /pulls": ApiRole.OWNER,
+    "DELETE /pulls/{model:path}": ApiRole.OWNER,
+    "GET /state": ApiRole.OWNER,
+    "GET /topology": ApiRole.OWNER,
+    "GET /topology/losses": ApiRole.OWNER,
+    "GET /topology/remarks": ApiRole.OWNER,
 }
 
 
-def required_role(route: Route) -> Role:
+def required_role(route: Route) -> ApiRole:
     """A route that is not in the table is the owner's, unless its description has `for_clients`."""
-    unlisted = Role.GUEST if description_of(route.endpoint).for_clients else Role.OWNER
+    unlisted = ApiRole.GUEST if description_of(route.endpoint).for_clients else ApiRole.OWNER
     methods = (route.methods or set()) - {"HEAD"}
     return max((ACCESS.get(f"{method} {route.path}", unlisted) for method in methods), default=unlisted)
 
 
-def restricted(app: ASGIApp, required: Role) -> ASGIApp:
+def restricted(app: ASGIApp, required: ApiRole) -> ASGIApp:
     """Wrap a route so that it refuses lower roles."""
 
     async def checked(scope: Scope, receive: Receive, send: Send) -> None:
         role = scope["state"]["role"]
         if role < required:
-            raise needs_owner(f"use {scope['method']} {scope['path'][:128]}") if role is Role.GUEST else missing_key()
+            raise (
+                needs_owner(f"use {scope['method']} {scope['path'][:128]}") if role is ApiRole.GUEST else missing_key()
+            )
         await app(scope, receive, send)
 
     return checked

@@ -39,7 +39,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshinfer.api.access import ACCESS, Role, missing_key
+from meshinfer.api.access import ACCESS, ApiRole, missing_key
 from meshinfer.api.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, hash_of, valid_keys
 from meshinfer.api.cors import (
     AllowedOrigins,
@@ -63,7 +63,9 @@ from meshinfer.wire.model_records import CLIENT_KEY
 
 _log = logging.getLogger("meshinfer.http")
 
-OPEN_PATHS = frozenset(name.split()[1] for name, role in ACCESS.items() if role is Role.STRANGER and PREFIX not in name)
+OPEN_PATHS = frozenset(
+    name.split()[1] for name, role in ACCESS.items() if role is ApiRole.STRANGER and PREFIX not in name
+)
 MOST_TOLD = 20
 """Maximum number of rejections to log. Any web page can cause them, with any name."""
 
@@ -75,13 +77,13 @@ _LOCAL_ALIAS = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|.+\.localhost|10
 
 @dataclass(frozen=True, slots=True)
 class _Caller:
-    role: Role
+    role: ApiRole
     key_id: str
     """Empty only for the owner."""
 
 
-_OWNER = _Caller(Role.OWNER, "")
-_STRANGER = _Caller(Role.STRANGER, ANONYMOUS)
+_OWNER = _Caller(ApiRole.OWNER, "")
+_STRANGER = _Caller(ApiRole.STRANGER, ANONYMOUS)
 
 
 def is_loopback(host: str) -> bool:
@@ -204,7 +206,7 @@ class Guard:
         keys = _offered_keys(headers)
         for key in keys:
             if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
-                return _Caller(Role.GUEST, ClientKey.of(record).key_id)
+                return _Caller(ApiRole.GUEST, ClientKey.of(record).key_id)
         misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
         return _STRANGER if any(map(self._resembles_client_key, (*keys, *misplaced))) else None
 
@@ -223,7 +225,7 @@ class Guard:
             return _OWNER if self._key and self._cookies.is_signed_in(headers) else _STRANGER
         hashes = (each.key for each in valid_keys(self._registry.records) if ClientKey.of(each).key_id == key_id)
         is_valid = any(self._cookies.is_signed_in(headers, at=None if self._key else each) for each in hashes)
-        return _Caller(Role.GUEST, key_id) if is_valid else _STRANGER
+        return _Caller(ApiRole.GUEST, key_id) if is_valid else _STRANGER
 
     def _without_credential(self, headers: Headers) -> _Caller:
         if self._needs_key:
@@ -233,7 +235,7 @@ class Guard:
         is_named = any(host_name(each) in self._hosts for each in (headers.get("host", ""), forwarded(headers, "host")))
         # Removed keys count too: their holders must not get in by leaving them out.
         has_keys = any(each.kind == CLIENT_KEY for each in self._registry.records)
-        return _Caller(Role.GUEST, ANONYMOUS) if self._admits_all or (is_named and not has_keys) else _STRANGER
+        return _Caller(ApiRole.GUEST, ANONYMOUS) if self._admits_all or (is_named and not has_keys) else _STRANGER
 
     def _is_forwarded(self, headers: Headers) -> bool:
         """Whether a proxy shows itself: by its headers, or by a public name for an API on loopback."""

@@ -12,7 +12,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from meshinfer.api.access import ACCESS, Role
+from meshinfer.api.access import ACCESS, ApiRole
 from meshinfer.api.client_keys import ID_DIGITS, hash_of
 from meshinfer.api.sign_in import SignInCookies
 from meshinfer.cli.app import app
@@ -30,9 +30,9 @@ def ways(key: str) -> list[dict[str, str]]:
     return [bearer(key), {"x-api-key": key} | bearer("unused"), basic(f"app:{key}"), basic(f"{key}:")]
 
 
-async def role(node: Keyed, headers: dict[str, str]) -> Role:
+async def role(node: Keyed, headers: dict[str, str]) -> ApiRole:
     status = (await node.client.get("/keys", headers=headers)).status_code
-    return {200: Role.OWNER, 403: Role.GUEST, 401: Role.STRANGER}[status]
+    return {200: ApiRole.OWNER, 403: ApiRole.GUEST, 401: ApiRole.STRANGER}[status]
 
 
 async def test_the_table_has_every_route_and_holds_behind_a_proxy(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ async def test_the_table_has_every_route_and_holds_behind_a_proxy(tmp_path: Path
         assert registered == {name.replace(":path", "") for name in ACCESS}
         for name, required in ACCESS.items():
             method, path = re.sub(r"{.*}", "unknown", name).split()
-            for own, key, status in ((Role.STRANGER, "", 401), (Role.GUEST, node.ann, 403)):
+            for own, key, status in ((ApiRole.STRANGER, "", 401), (ApiRole.GUEST, node.ann, 403)):
                 if own < required:
                     assert (await node.client.request(method, path, headers=PROXY | bearer(key))).status_code == status
 
@@ -52,11 +52,15 @@ async def test_a_key_counts_the_same_in_every_header(tmp_path: Path, settings: d
     async with keyed(tmp_path, **settings) as node:
         await node.ask(OWNER, "DELETE", "/keys/bob")
         wrong = (node.bob, f"{node.ann}x", node.ann[:-1], node.ann[1:], node.ann.upper(), f'"{node.ann}"')
-        expected = {OWNER: Role.OWNER, node.ann: Role.GUEST, "ollama": Role.OWNER if settings else Role.STRANGER}
-        for key, wanted in (expected | dict.fromkeys(wrong, Role.STRANGER)).items():
+        expected = {
+            OWNER: ApiRole.OWNER,
+            node.ann: ApiRole.GUEST,
+            "ollama": ApiRole.OWNER if settings else ApiRole.STRANGER,
+        }
+        for key, wanted in (expected | dict.fromkeys(wrong, ApiRole.STRANGER)).items():
             assert [await role(node, headers) for headers in ways(key)] == [wanted] * 4, key
         for header in ("authorization", "api-key", "x-goog-api-key"):
-            assert await role(node, {header: node.ann}) is Role.STRANGER
+            assert await role(node, {header: node.ann}) is ApiRole.STRANGER
 
 
 async def test_every_sign_of_a_proxy_ends_the_owners_rights(tmp_path: Path) -> None:
@@ -64,13 +68,13 @@ async def test_every_sign_of_a_proxy_ends_the_owners_rights(tmp_path: Path) -> N
     async with keyed(tmp_path, api_key="", allow_hosts=("ada.example", "host.docker.internal")) as node:
         for name in names:
             found = [await role(node, {name: "ada.example"} | bearer(key)) for key in ("", "unused", node.ann)]
-            assert found == [Role.STRANGER, Role.STRANGER, Role.GUEST], name
-        assert await role(node, {"host": "host.docker.internal:52415"}) is Role.OWNER
+            assert found == [ApiRole.STRANGER, ApiRole.STRANGER, ApiRole.GUEST], name
+        assert await role(node, {"host": "host.docker.internal:52415"}) is ApiRole.OWNER
 
 
 @pytest.mark.parametrize("settings", [{"allow_hosts": ("ada.example",)}, {"api_without_key": True}])
 async def test_a_proxy_that_needs_no_key_has_guests(tmp_path: Path, settings: dict[str, object]) -> None:
-    async with running(tmp_path, **settings) as server:  # pyright: ignore[reportArgumentType]
+    async with running(tmp_path, **settings) as server:
         post = partial(server.http, "POST", json=ASK, headers={"x-forwarded-host": "ada.example"})
         assert [(await post(path)).status_code for path in ("/v1/chat/completions", "/invitation")] == [200, 403]
         assert server.backend.requests[0].cache_salt
@@ -81,15 +85,15 @@ async def test_without_an_owners_key_a_cookie_proves_only_a_clients_key(tmp_path
         anybody = SignInCookies("")
         for key_id in ("", hash_of(node.ann)[:ID_DIGITS]):
             cookie = f"{anybody.cookie_name}={anybody.new_cookie(client_key_id=key_id)}"
-            assert await role(node, PROXY | {"cookie": cookie}) is Role.STRANGER
+            assert await role(node, PROXY | {"cookie": cookie}) is ApiRole.STRANGER
         for body in ({"key": ""}, {"key": f"{node.ann}x"}, {"link": anybody.new_link()}):
             assert (await node.ask("", "POST", "/page/sign-in", body)).status_code == 401
         await node.client.post("/page/sign-in", json={"key": node.ann}, headers=PROXY)
-        assert [await role(node, each) for each in (PROXY, {})] == [Role.GUEST] * 2
+        assert [await role(node, each) for each in (PROXY, {})] == [ApiRole.GUEST] * 2
         await node.server.http("DELETE", "/keys/ann")
-        assert [await role(node, each) for each in (PROXY, {})] == [Role.STRANGER] * 2
+        assert [await role(node, each) for each in (PROXY, {})] == [ApiRole.STRANGER] * 2
         await node.client.get("/")  # drops the dead cookie
-        assert [await role(node, each) for each in (PROXY, {})] == [Role.STRANGER, Role.OWNER]
+        assert [await role(node, each) for each in (PROXY, {})] == [ApiRole.STRANGER, ApiRole.OWNER]
 
 
 async def test_another_website_cannot_use_a_browsers_basic_login(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 import meshinfer
-from meshinfer.api.access import Role, required_role
+from meshinfer.api.access import ApiRole, required_role
 from meshinfer.api.protocols import KEY_HEADERS, PROTOCOLS, protocol_of
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, Description, description_of
@@ -107,9 +107,9 @@ def _operation(route: Route, path: str, schemas: Schemas, error: dict[str, Any])
         **others,
         "default": {"description": "An error", "content": _json(error)},
     }
-    if required_role(route) is Role.STRANGER:
+    if required_role(route) is ApiRole.STRANGER:
         operation["security"] = []
-    operation["x-client-keys"] = required_role(route) <= Role.GUEST
+    operation["x-client-keys"] = required_role(route) <= ApiRole.GUEST
     return operation
 
 
