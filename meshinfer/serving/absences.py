@@ -33,6 +33,14 @@ SACRIFICE_SECONDS = 30.0
 """What a repair that evicts a model or shrinks the KV cache counts as, at least. It covers a change of the Wi-Fi network."""
 LONGEST_DELAY_SECONDS = 120.0
 """Limit for the delay of a repair. A laptop that is away for longer was usually closed or carried off."""
+STALL_SECONDS = 30.0
+"""For this long after a node fell silent or came back, a failure may be a false alarm. Agents on starved cores lose each other
+for 15 s. Raising it delays the error for requests that arrive just after a laptop was closed."""
+UNSTEADY_SECONDS = 300.0
+"""A loss counts as a stall only this long after a silent node came back. In a steady mesh it means a closed laptop, and a stream
+should get its 503 before its status is sent."""
+LONGEST_STALL_SECONDS = 180.0
+"""How long a request outwaits one stall after another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +117,9 @@ class Absences:
         """When a lost node last entered it again."""
         self._gaps: dict[NodeId, float] = {}
         """The longest recent absence of live nodes."""
+        self._unsteady_until = -float("inf")
+        self._stalled_at: dict[NodeId, float] = {}
+        """When each node last fell silent, came back, or refuted another node's suspicion."""
         self._served: dict[InstanceId, Instance] = {}
         """Each instance as it was last ready. Before that, as it was last seen with all its nodes."""
         self.deletions: Mapping[ModelId, int] = {}
@@ -124,7 +135,7 @@ class Absences:
         time_of_day: str,
     ) -> None:
         """Compare the view with the last one. `silent` nodes are still in it; `hung_up` ones have closed their connections."""
-        live = topology.by_id
+        live, was_absent = topology.by_id, dict(self.absent)
         for node in live.keys() - self._cards.keys():
             self.arrived_at[node] = now
             if gone := self.absent.pop(node, None):
@@ -142,10 +153,26 @@ class Absences:
             if node not in live:
                 del self.arrived_at[node]
                 self._gaps.pop(node, None)
+        refuted = {node for node, card in live.items() if card.incarnation > self._cards.get(node, card).incarnation}
+        self._note_stalls(was_absent, refuted, now)
         self._cards = live
         recent = [(node, each) for node, each in self.absent.items() if now < each.since + self._remembered_seconds]
         self.absent = dict(recent[-MOST_REMEMBERED:])
         self._follow({each.instance_id: each for each in instances})
+
+    def _note_stalls(self, was_absent: Mapping[NodeId, Absence], refuted: AbstractSet[NodeId], now: float) -> None:
+        lost, back = self.absent.keys() - was_absent.keys(), was_absent.keys() - self.absent.keys()
+        # A restart raises the incarnation too, and the view may show the old card first.
+        is_refuted = refuted and now > self.returned_at + RECONNECT_SECONDS
+        if is_refuted or any(not was_absent[node].has_ended for node in back):
+            self._unsteady_until = now + UNSTEADY_SECONDS
+        self._stalled_at |= dict.fromkeys(lost | back | refuted, now)
+        # A closed connection is no proof of an end: a starved agent closes those that seem silent to it.
+        ended = {node for node, each in self.absent.items() if each.card.takes_nothing}
+        if now >= self._unsteady_until:
+            ended |= lost
+        since = now - min(STALL_SECONDS, self._wait_seconds)
+        self._stalled_at = {node: at for node, at in self._stalled_at.items() if at > since and node not in ended}
 
     def _follow(self, instances: dict[InstanceId, Instance]) -> None:
         self._served = {key: each for key, each in self._served.items() if key in instances or self.of(each)}
@@ -157,6 +184,11 @@ class Absences:
         for key, instance in list(self._served.items()):
             if self.of(instance) and any(can_stand_in(each, instance) for each in present):  # no request waits for it
                 del self._served[key]
+
+    @property
+    def stalled(self) -> AbstractSet[NodeId]:
+        """The present and absent nodes about which views may be wrong or differ, as of the last update."""
+        return self._stalled_at.keys()
 
     def models_of(self, absence: Absence) -> set[ModelId]:
         """The models of an absent node, without those that it is going to delete when it returns."""

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from meshinfer.base.units import MIB
+from meshinfer.serving.absences import STALL_SECONDS
 from meshinfer.testing.guarantees import ObservedAnswer
 from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.stream_client import Question, ask
@@ -75,7 +76,7 @@ def test_a_response_outlasts_a_minute_without_wifi(room: Room) -> None:
     with _within_a_story(room) as comments:
         room.machines.switch_off("n1")
         before = _runners(room)
-        _await_absence(room, 5)
+        _await_absence(room, STALL_SECONDS)  # busy cores may have caused a false alarm before
         with ThreadPoolExecutor(6) as threads:
             refused = list(threads.map(lambda _: HTTP.post(f"{url}/v1/chat/completions", json=STORY), range(6)))
         status = subprocess.check_output([sys.executable, "-m", "meshinfer", "status", "--api", url], text=True)

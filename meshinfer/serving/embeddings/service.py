@@ -87,7 +87,12 @@ class EmbedRequests:
                         progressed()
                     retries.done = len(job.vectors) - job.missing
                     retries.has_begun = lanes is not None
-                    pause = retries.failed(error, trio.current_time(), had_instance=instance is not None)
+                    try:
+                        pause = retries.failed(error, trio.current_time(), had_instance=instance is not None)
+                    except MeshinferError as last:
+                        if not await self._planner.node_waits.may_be_stall(last, model_id):
+                            raise
+                        pause = retries.stalled(last, trio.current_time())
                 else:
                     return
                 if pause is not None:

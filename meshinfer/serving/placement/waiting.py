@@ -24,7 +24,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 import trio
 
-from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, UnknownModel
+from meshinfer.base.errors import MeshinferError, NoRoom, OutOfMemory, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
@@ -34,7 +34,7 @@ from meshinfer.planning.plan import Failover
 from meshinfer.planning.pool_sizes import CONTEXT_STEP, longest_context
 from meshinfer.planning.repair import broken_hops
 from meshinfer.planning.stored_layers import missing_layers
-from meshinfer.serving.absences import Absence, Absences, NodeAway, repair_delay
+from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway, repair_delay
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model
 from meshinfer.serving.this_node import ThisNode
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 FILE_NAME = "absent-nodes"
 """In the home, so that a restarted agent can still name them."""
 BRIEF_SECONDS = 3.0
-"""How long a new request waits for a node. Its 503 must come before a stream's status is sent, after 8 s."""
+"""How long a new request waits for a node that is surely away. Its 503 must come before a stream's status is sent, after 8 s."""
 SETTLE_SECONDS = 3.0
 """Time after a node's arrival until its links are announced, and until the nodes that were lost with it are back too."""
 POLL_SECONDS = 0.05
@@ -222,15 +222,33 @@ class NodeWaits:
 
     async def briefly(self, model_id: ModelId, read: Callable[[ModelId], Awaitable[T]]) -> T:
         """Read a model's card or files for a new request. It waits `BRIEF_SECONDS` for the only nodes that have them."""
-        give_up_at = trio.current_time() + BRIEF_SECONDS
+        began = trio.current_time()
         while True:
             try:
                 async with self.explaining(model_id, unless=(NoRoom,)):
                     return await read(model_id)
-            except NodeAway as error:
-                if trio.current_time() >= give_up_at or error.seconds >= self._wait_seconds:
+            except (NodeAway, PeerLost) as error:
+                waited = trio.current_time() - began
+                is_brief = isinstance(error, NodeAway) and waited < BRIEF_SECONDS and error.seconds < self._wait_seconds
+                if not (is_brief or (waited < LONGEST_STALL_SECONDS and await self.may_be_stall(error, model_id))):
                     raise
             await trio.sleep(DIAL_PAUSE_SECONDS)
+
+    async def may_be_stall(self, error: MeshinferError, model_id: ModelId, tokens: int = 1) -> bool:
+        """Whether `error` may pass by itself: nodes have just stalled, and with them the mesh has the files and the memory.
+
+        The error's text cannot tell. A planner whose view lacks a node or a link reports a lack of memory or of files.
+        """
+        absences = self.absences()
+        is_shortage = isinstance(error, NoRoom | UnknownModel | PeerLost) and not isinstance(error, OutOfMemory)
+        if not (is_shortage and absences.stalled):
+            return False
+        silent = [each for node, each in absences.absent.items() if node in absences.stalled]
+        if (card := await self._card(model_id)) is None:
+            is_held = bool(self._this_node.model_cards.holders(model_id))
+            return is_held or any(model_id in absences.models_of(each) for each in silent)
+        has_files = not missing_layers([*self._present(), *(each.card for each in silent)], card)
+        return has_files and await self._longest_context(card, silent) >= tokens
 
     async def _needed(self, model_id: ModelId, tokens: int) -> list[Absence]:
         """The absent nodes that served the model; otherwise the lost ones whose files or memory would let it run."""

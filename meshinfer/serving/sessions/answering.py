@@ -124,7 +124,7 @@ class Answering:
                         return await self._finish(outcome, instance)
             except MeshinferError as error:
                 try:
-                    pause = self._failed(error, instance, wait_for)
+                    pause = await self._failed(error, instance, wait_for)
                 except NoRoom:
                     if full := self._instance_with_full_pool():  # it cannot grow: end as at the end of the context
                         return await self._finish(AttemptOutcome.LENGTH, full)
@@ -407,7 +407,7 @@ class Answering:
 
     # --- 4. recover -------------------------------------------------------------------------------
 
-    def _failed(
+    async def _failed(
         self, error: MeshinferError, instance: Instance | None, wait_for: Callable[[Collection[ModelId]], None]
     ) -> Pause | None:
         """Record a failed attempt. Returns and raises as `Attempts.failed` does."""
@@ -415,7 +415,12 @@ class Answering:
         if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
             wait_for(error.models if isinstance(error, MemoryInUse) else ())
             self.progressed()
-        pause = self.attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+        try:
+            pause = self.attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+        except MeshinferError as last:
+            if not await self.planner.node_waits.may_be_stall(last, self.request.model_id, self.attempts.least_tokens):
+                raise
+            pause = self.attempts.stalled(last, trio.current_time())
         self._waits_for = pause.waits_for if pause else ""
         what = f"waiting for {self._waits_for}" if self._waits_for else error.what  # without the advice for clients
         if pause is not None and what != self._logged:

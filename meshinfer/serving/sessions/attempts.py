@@ -15,6 +15,7 @@ Nothing else retries for a request: planners and runners reply once, and the cla
     anything else                         fails
 
 A request also fails if seven attempts in a row bring no token in over ten seconds, and at its time limits (`service`).
+While busy nodes take each other for lost, a lack of nodes, memory or files proves nothing, and the request goes on (`stalled`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from typing import Literal
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
-from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.absences import LONGEST_STALL_SECONDS, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.waiting import BRIEF_SECONDS
@@ -135,6 +136,8 @@ class Retries:
         self._no_room_since = math.inf
         self._done_before = 0
         """`done` at the latest interruption."""
+        self._stalled_since = math.inf
+        """When a stall first kept the request from failing, since its last token."""
 
     def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:
         """The pause before the next attempt; None if it follows at once. Raises the error that ends the request.
@@ -175,12 +178,21 @@ class Retries:
                 pass
         raise error
 
+    def stalled(self, error: MeshinferError, now: float) -> Pause:
+        """The pause if `failed` has raised `error`, but that may be a false alarm. Raises it if the stalls do not end."""
+        self._stalled_since, self._unready = min(self._stalled_since, now), 0
+        if now >= self._stalled_since + min(LONGEST_STALL_SECONDS, self._wait_seconds):
+            raise error
+        # Not at each change of the mesh: every attempt plans, on cores that are starved already.
+        return Pause("repairing", KEEP_ALIVE_SECONDS, waits_for=error.names if isinstance(error, NodeAway) else "")
+
     def _interrupted(self, now: float, *, had_instance: bool) -> None:
         self.is_interrupted = True
         if had_instance:  # there was memory for it: a later shortage gets the full time again
             self._no_room_since, self._unready = math.inf, 0
         if self.done > self._done_before:
             self.failures, self._done_before, self._waited_seconds = 0, self.done, 0.0
+            self._stalled_since = math.inf
         if not self.failures:
             self._failing_since = now
         self.failures += 1

@@ -10,6 +10,7 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.absences import LONGEST_STALL_SECONDS
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.sessions.attempts import (
     FAILING_SECONDS,
@@ -111,3 +112,14 @@ def test_any_request_waits_for_the_memory_of_a_busy_model() -> None:
 def test_a_request_needs_a_pool_for_its_tokens_so_far_and_a_measurement_for_all() -> None:
     assert Attempts(REQUEST).least_tokens == 3
     assert Attempts(replace(REQUEST, shares_caches=False)).least_tokens == 32
+
+
+def test_stalls_hold_a_request_for_a_limited_time_after_its_last_token() -> None:
+    attempts, error = Attempts(REQUEST, wait_seconds=600.0), PeerLost("a node is gone")
+    attempts.stalled(error, 0.0)
+    attempts.log.accept(Token(REQUEST.session_id, 0, 5, ""))
+    fail(attempts, error, 1000.0)
+    for seconds in (0.0, LONGEST_STALL_SECONDS - 1):
+        assert attempts.stalled(error, 1000.0 + seconds).phase == "repairing"
+    with pytest.raises(PeerLost):
+        attempts.stalled(error, 1000.0 + LONGEST_STALL_SECONDS)
