@@ -29,8 +29,10 @@ AGENT_TOKENS = 65_536
 AMPLE_TOKENS = 131_072
 AMPLE_SLOWDOWN = 1.05
 """What further room, up to `AMPLE_TOKENS`, may cost a split model."""
+NEEDED_SLOWDOWN = 2.0
+"""What room for a context that the model has needed may cost. Raising it lets one long document slow down all later chats."""
 SEARCHES = 6
-"""For each of these two goals. Every one halves the uncertainty, to 1,500 tokens in the end."""
+"""For each goal. Every one halves the uncertainty, to 1,500 tokens in the end."""
 _USUAL_POOL_TOKENS = Workload().pool_tokens
 
 
@@ -72,9 +74,13 @@ def checked(query: PlanQuery, placement: Placement) -> Plan | None:
 
 
 def with_room(query: PlanQuery, fastest: Plan, needed_tokens: int = 0) -> Plan:
-    """The plan with the most room that is nearly as fast as `fastest`. Room for `needed_tokens` comes before speed."""
+    """The plan with the most room that is nearly as fast as `fastest`. Room for `needed_tokens` may cost more."""
+
+    def is_bearable(plan: Plan, _tokens: int) -> bool:
+        return plan.objective_seconds <= NEEDED_SLOWDOWN * fastest.objective_seconds
+
     limit = context_limit(query.card)
-    base = _roomiest(query, fastest, min(needed_tokens, limit), lambda _plan, _tokens: True, searches=1)
+    base = _roomiest(query, fastest, min(needed_tokens, limit), is_bearable, searches=1)
     is_split = len(base.placement.node_ids) > 1
     # A whole model reloads from its own disk, so it gives up no speed for less than the goal.
     searches = SEARCHES if is_split else 1

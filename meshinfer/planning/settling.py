@@ -16,7 +16,7 @@ from meshinfer.planning.downloads import fetches
 from meshinfer.planning.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview
-from meshinfer.planning.pool_sizes import GROWTH, context_limit
+from meshinfer.planning.pool_sizes import GROWTH, context_limit, with_pool
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.repair import with_fitted_cuts
 from meshinfer.planning.restore import cache_move_seconds
@@ -97,7 +97,9 @@ def can_shift(placement: Placement) -> bool:
 def _explained(query: PlanQuery, chosen: Plan, others: list[Plan], room: int, *, is_kept: bool) -> list[Plan]:
     """The plans with their reasons. `chosen` is not the search's best one, and holds `room` tokens."""
     plans = [chosen, *others]
-    why = "the layers stay where they were, as far as memory allows" if is_kept else "it leaves room for a long context"
+    why = (
+        "the layers stay where they were, as far as memory allows" if is_kept else "it leaves room for a longer context"
+    )
     why += f" (up to {room:,} tokens without moving a layer)"
     why_not = "would move more layers" if is_kept else "leaves less room for the context"
     reasons = plan_texts.reasons(query.topology, query.card, plans, (), query.constraints, besides_speed=(why, why_not))
@@ -113,17 +115,38 @@ def _choice(query: PlanQuery, fastest: Plan, settling: Settling, needed_tokens: 
             return fastest, False  # nothing will move, and a busy instance is checked every 20 s
         previous = None
     nearest = previous and _nearest(query, previous, fastest.placement)
-    if previous and settling.keeps_order:
-        return nearest, True
+    if previous is None or nearest is None:
+        if previous and settling.keeps_order:
+            return None, True
+        return with_room(query, fastest, needed_tokens) if settling.leaves_room else fastest, False
 
-    def beats_nearest(plan: Plan) -> bool:
-        return previous is None or nearest is None or _is_worth_leaving(query, previous, nearest, plan)
-
-    if beats_nearest(fastest):
-        roomy = with_room(query, fastest, needed_tokens) if settling.leaves_room else fastest
-        if beats_nearest(roomy):
-            return roomy, False
+    goal, other = min(max(AGENT_TOKENS, needed_tokens), context_limit(query.card)), fastest
+    room = room_tokens(query, nearest.placement, goal)
+    if settling.leaves_room and (room < goal or _is_worth_leaving(query, previous, nearest, fastest)):
+        other = with_room(query, fastest, needed_tokens)
+        wanted = room_tokens(query, other.placement, goal)
+        # A cut that moves anyway should not have to move again. One from a repair may widen again with stored layers.
+        stays = nearest.placement.seats == previous.seats
+        if stays and (
+            settling.keeps_order or wanted < GROWTH * room or fetches(query.card, other.placement, query.topology)
+        ):
+            wanted = min(wanted, needed_tokens)
+        if wanted > room:
+            wider = _widened(query, previous, other.placement, wanted)
+            if wider is None and not settling.keeps_order:
+                return other, False
+            nearest = wider or nearest
+    if not settling.keeps_order and _is_worth_leaving(query, previous, nearest, other):
+        return other, False
     return nearest, True
+
+
+def _widened(query: PlanQuery, previous: Placement, like: Placement, tokens: int) -> Plan | None:
+    """`_nearest` with room for `tokens`."""
+    larger = with_pool(query.workload, tokens, context_limit(query.card))
+    found = _nearest(query, previous, replace(like, context_tokens=larger.context_tokens))
+    parts = {"context_tokens": like.context_tokens, "mtp": previous.mtp, "vision": previous.vision}
+    return found and checked(query, replace(found.placement, **parts))
 
 
 def _is_worth_leaving(query: PlanQuery, previous: Placement, nearest: Plan, other: Plan) -> bool:
@@ -150,7 +173,8 @@ def _nearest(query: PlanQuery, previous: Placement, like: Placement) -> Plan | N
     """The plan that moves the fewest layers of `previous`, with the pool and the formats of `like`."""
     asked = query.constraints
     if (
-        (previous.model_digest, previous.forced_engine) != (like.model_digest, like.forced_engine)
+        previous.model_digest != like.model_digest
+        or previous.forced_engine not in {"", like.forced_engine}
         or asked.strategy not in {"", previous.strategy}
         or {asked.channel, like.channel} - {"", DIRECT}
         or (any(seat.offload.disk_expert_layers for seat in previous.seats) and asked.disk_experts != "now")

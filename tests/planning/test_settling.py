@@ -89,6 +89,7 @@ def test_a_cut_outlasts_other_measurements_but_not_a_much_faster_node() -> None:
     nodes, again = (laptop("a", 11), laptop("b", 11, 1.3)), replace(FIRST, previous=first)
     assert placed(query_on(*nodes)).seats != first.seats
     assert placed(query_on(*nodes), again).seats == first.seats
+    assert placed(query_on(*nodes).constrained(engine="mlx"), again).seats == first.seats
     assert placed(query_on(*nodes, laptop("c", 11, 1.4)), again).seats == first.seats
     assert "c" in placed(query_on(*nodes, laptop("c", 11, 5)), again).node_ids
 
@@ -109,6 +110,20 @@ def test_a_further_node_takes_only_what_the_others_cannot_hold() -> None:
     moved = placed(query_on(*nodes, laptop("c", 12), tokens=80_000), Settling(first, keeps_order=True))
     assert moved.node_ids == (first.node_ids[0], "c", first.node_ids[1])
     assert moved.seats[1].layers <= 6
+
+
+def test_a_cut_from_a_repair_regains_its_room_in_one_move() -> None:
+    a, b, c = laptop("a", 10, 2), laptop("b", 6), laptop("c", 4, 0.5)
+    repaired = placed(query_on(a, c), Settling(placed(query_on(a, b, c))))
+    assert room(query_on(a, c), repaired) < 20_000
+    for query, keeps_order in ((query_on(a, b, c), False), (query_on(a, b, c, tokens=24_000), True)):
+        assert room(query, placed(query, replace(FIRST, previous=repaired, keeps_order=keeps_order))) >= AGENT_TOKENS
+
+
+def test_one_long_prompt_does_not_keep_a_model_on_a_very_slow_node() -> None:
+    nodes = laptop("a", 14, 3), laptop("b", 8, 0.1)
+    split = replace(placed(query_on(*nodes, tokens=100_000)), needed_tokens=100_000)
+    assert placed(query_on(*nodes), replace(FIRST, previous=split)).node_ids == ("a",)
 
 
 def test_constraints_come_before_the_previous_cut() -> None:

@@ -101,7 +101,8 @@ class News:
                     continue
                 gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
                 yield (
-                    f"{last.model} stopped, because {_listed(gone)} is gone. Running or new requests load it again."
+                    f"{last.model} stopped, because {_listed(gone)} {'are' if gone[1:] else 'is'} gone. "
+                    "Running or new requests load it again."
                     if gone
                     else f"{last.model} is unloaded."
                 )

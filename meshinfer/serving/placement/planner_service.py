@@ -442,12 +442,16 @@ class PlannerService:
 
     def _previous(self, ask: Place, replaced: Instance | None) -> Placement | None:
         """The placement whose cut `ask` should keep. None for a further instance."""
+        is_users_load = not (ask.least_pool_tokens or ask.placement)
         if replaced is None:
-            return None if self._staying(ask.model_id) else self.last_placements.of(ask.model_id)
-        if not ask.replaces or ask.least_pool_tokens or ask.placement:
-            return replaced.placement
-        # A user's load starts again from the context that it names, and without the options of an earlier one.
-        return None if replaced.placement.is_fixed else replace(replaced.placement, needed_tokens=0)
+            previous = None if self._staying(ask.model_id) else self.last_placements.of(ask.model_id)
+            starts_again = is_users_load and ask.workload.context_tokens < self._this_node.settings.context_tokens
+        else:
+            previous, starts_again = replaced.placement, is_users_load and ask.replaces
+        if previous is None or not starts_again:
+            return previous
+        # It starts from the context that it names, and without the options of an earlier load.
+        return None if previous.is_fixed else replace(previous, needed_tokens=0)
 
     async def _card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
         """The model's card with the draft model that `ask` names, or else with that of `old`."""
