@@ -178,7 +178,8 @@ async def _run_until_left(
                 # services keep running while seats are handed over, responses end and the departure is announced.
                 nursery.cancel_scope.shield = True
                 await agent.asked_to_leave.wait()
-                await _leave(agent.serving, mesh, setup.name, patience)
+                # A scope serves only once, and a second start needs it.
+                await _leave(agent.serving, mesh, setup.name, None if agent.is_identity_spent else patience)
                 close.set()  # the HTTP server first sends the rest of the last responses
             nursery.cancel_scope.cancel()
         outer.cancel_scope.cancel()

@@ -69,7 +69,8 @@ OPEN_PATHS = frozenset(
 MOST_TOLD = 20
 """Maximum number of rejections to log. Any web page can cause them, with any name."""
 
-_KEY_START = re.compile(rf"(?<![\w-]){KEY_PREFIX}", re.IGNORECASE)
+_KEY_START = re.compile(rf"(?<![\w-]){KEY_PREFIX}|^[0-9a-f]{{41,47}}$", re.IGNORECASE)
+"""The second form is a key that was copied without its start. No common hash or token has such a length."""
 _KEY_DIGITS = re.compile(r"[0-9a-f]{48}")
 # The names of this machine in Docker, Podman, Lima, OrbStack and QEMU.
 _LOCAL_ALIAS = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|.+\.localhost|10\.0\.2\.2")

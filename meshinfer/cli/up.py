@@ -94,7 +94,9 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
     news = News()
 
     def show(started: Started) -> None:
+        nonlocal news
         steps.stop()
+        news = News()  # after a change of identity, the old one has not "left"
         news.own = started.node_id
         show_started(started, settings, as_json=as_json)
 

@@ -26,7 +26,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("meshinfer.cli.up")
 
 _NEWS = frozenset(
-    (log.name, "meshinfer.mesh.roster_keeper", "meshinfer.serving.machine.facts", "meshinfer.serving.model_files.files")
+    (
+        log.name,
+        "meshinfer.agent_parts",
+        "meshinfer.mesh.roster_keeper",
+        "meshinfer.serving.machine.facts",
+        "meshinfer.serving.model_files.files",
+    )
 )
 """Loggers whose information is for users: what changes in the mesh, and what takes long."""
 

@@ -159,9 +159,7 @@ class RosterKeeper:
         else:
             self._holds.pop(peer, None)
             self._keyring.stale.setdefault(peer, trio.Event())
-        if self._removal and peer == self._removal.reporter:
-            self._removal = None
-            self.on_warning("")
+        self._drop_report_of({peer})
         self.connected(peer)
 
     def _confirm(self, peer: NodeId) -> None:
@@ -175,6 +173,11 @@ class RosterKeeper:
             self._removal = OwnRemoval(peer, self.mesh_id)
             self._warn_of_removal()
             self._changes.notify()
+
+    def _drop_report_of(self, nodes: Collection[NodeId]) -> None:
+        if self._removal and self._removal.reporter in nodes:
+            self._removal = None
+            self.on_warning("")
 
     def _warn_of_removal(self) -> None:
         log.warning("%s", REMOVED)
@@ -242,6 +245,7 @@ class RosterKeeper:
         # An earlier code would also admit the lost laptop whose identity a returned member has.
         self._keyring.members = self._member_ids - self._unrelated - roster.returned_ids
         self._keyring.removed = self.removed
+        self._drop_report_of(self.removed)  # it may not have known of its own removal
         self._version += before != (roster.codes, roster.removed, self._member_ids)
         self._changes.notify()
 

@@ -51,7 +51,7 @@ async def test_the_table_has_every_route_and_holds_behind_a_proxy(tmp_path: Path
 async def test_a_key_counts_the_same_in_every_header(tmp_path: Path, settings: dict[str, object]) -> None:
     async with keyed(tmp_path, **settings) as node:
         await node.ask(OWNER, "DELETE", "/keys/bob")
-        wrong = (node.bob, f"{node.ann}x", node.ann[:-1], node.ann[1:], node.ann.upper(), f'"{node.ann}"')
+        wrong = (node.bob, f"{node.ann}x", node.ann[:-1], node.ann[1:], node.ann[4:], node.ann.upper(), f'"{node.ann}"')
         expected = {
             OWNER: ApiRole.OWNER,
             node.ann: ApiRole.GUEST,

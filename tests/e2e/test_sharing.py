@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.testing.agent_process import end
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, MeshKey, key_of
 from meshinfer.transport.shared_port import greet
@@ -158,3 +159,5 @@ def test_a_laptop_is_removed_during_a_response_while_another_sleeps(
     wait_until(lambda: mesh.sees("ada") == {*mesh.agents}, PLACE_SECONDS, "both have joined again")
     assert old_ids.isdisjoint(each["node_id"] for each in get(mesh.url("ada"), "/members")["members"])
     assert "Paris" in ask(mesh.url("cleo"), FRANCE)
+    end(mesh.agents["cleo"].process)
+    assert mesh.agents["cleo"].process.returncode == 0

@@ -260,6 +260,18 @@ async def test_a_laptop_that_knows_of_its_removal_removes_nobody(autojump_clock)
         assert ben.serving.this_node.own_card().warning == REMOVED
 
 
+async def test_a_removal_by_a_removed_laptop_marks_no_member(autojump_clock) -> None:
+    async with mesh_of(3) as cluster:
+        ada, ben, cleo = cluster.nodes
+        cluster.network.cut([ada.node_id], ids([ben, cleo]))
+        await ada.roster.remove([ben.node_id])
+        await ben.roster.remove([cleo.node_id])
+        await cluster.until(lambda: cleo.roster.is_outcast)
+        cluster.network.heal()
+        await assert_one_mesh(cluster, [ada, cleo], [ben])
+        assert not cleo.roster.is_outcast
+
+
 async def returned_in_the_last_release(cluster: Cluster, ada: SimNode, ben: SimNode) -> list[SimNode]:
     """Both, restarted with the roster that release 0.3.0 stored after ben's removal and return."""
     cluster.kill(ben)

@@ -10,6 +10,7 @@ from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.mesh_texts import lost_already, name_of, round_trip, versions
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
 from meshinfer.system.local_network import BLOCKED, NO_PATH, REFUSED
+from meshinfer.wire.roster import REMOVED
 
 _AWAY = {
     "suspect": "is not responding",
@@ -29,6 +30,8 @@ def findings(
         return [Finding("agent", "it answers, but a client's key cannot check the mesh", state="notice")]
     here, now, sections = state["node_id"], state["time"], state["changed"]
     nodes: dict[str, Any] = sections["nodes"]
+    if nodes.get(here, {}).get("warning") == REMOVED:  # that explains all silent nodes
+        return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
     found = [_agent(here, nodes, installed), *_nodes(here, nodes, sections["links"], tuple(tunnels))]
     if len({node["version"] for node in nodes.values()}) > 1:
         text, _, do = versions(nodes).plain.partition(". ")
