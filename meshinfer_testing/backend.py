@@ -114,6 +114,9 @@ class FakeRoster:
 
     roster: Roster
 
+    def check_may_remove(self) -> None:
+        """This node was never removed."""
+
     async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]:
         self.roster = replace(self.roster.without(nodes), code="new")
         return frozenset(each.node_id for each in self.roster.members if each.changes_key) & {*NODE_IDS}
