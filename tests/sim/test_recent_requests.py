@@ -18,7 +18,7 @@ from meshinfer.testing.cards import MODEL_ID, node_card
 from meshinfer.testing.witness import run_repeatably
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.timed_mesh import CABLE, SimLaptop, TimedMesh
+from meshinfer_testing.timed_mesh import CABLE, DENSE, SimLaptop, TimedMesh
 from scripts.bench import added_nodes
 
 TOO_SMALL = (SimLaptop(1.0, 8 * GIB), SimLaptop(0.7, 8 * GIB))
@@ -45,9 +45,10 @@ def test_a_long_first_prompt_gets_stages_of_equal_time(origin: int) -> None:
 @pytest.mark.parametrize("origin", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_documents_between_chats_change_the_cuts_once(origin: int) -> None:
     async def main() -> None:
-        async with TimedMesh(TOO_SMALL, CABLE, disk_cache=False).serving() as mesh:
+        short = replace(DENSE, max_context_tokens=8192)  # room for a long context would balance the first cut already
+        async with TimedMesh(TOO_SMALL, CABLE, short, disk_cache=False).serving() as mesh:
             assert fast_layers(mesh) > 25
-            for _ in range(6):
+            for _ in range(10):  # the move has paid for itself after eight
                 await mesh.respond(mesh.text(5000), 2, mesh.nodes[origin])
                 await mesh.respond(mesh.text(20), 40, mesh.nodes[origin])
             assert 17 <= fast_layers(mesh) <= 20
