@@ -234,7 +234,7 @@ class RosterKeeper:
             await self._transport.disconnect(peer)
 
     def _use(self, roster: Roster) -> None:
-        """Make `roster` the current one. Whoever has proved its key is a member, unless it was removed."""
+        """Make `roster` the current one. Peers that have proved the current key become members, except removed ones."""
         self._keyring.change(map(key_of, roster.codes))
         self.removed = frozenset(roster.removed) - roster.member_ids
         self._holds = {peer: mesh_id for peer, mesh_id in self._holds.items() if peer not in self.removed}

@@ -203,13 +203,13 @@ class DiskUse:
     model_bytes: Count = 0
     """Whole models."""
     layer_bytes: Count = 0
-    """Layers that it runs, and those of models that are not loaded."""
+    """Layers that this node runs, and stored layers of unloaded models."""
     spare_bytes: Count = 0
     """Layers that other nodes run."""
     cache_bytes: Count = 0
     """The prefix cache, without `replica_bytes`."""
     replica_bytes: Count = 0
-    """The blocks of the seats whose backup it is."""
+    """Replicas of other nodes' KV cache blocks."""
 
 
 MAX_REQUEST_SIZES = 8
