@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from meshinfer.cli.agent_client import delete, get, instances_here, stream_lines
 from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.engine.extras import offering_extra
 from meshinfer.cli.progress import bars
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, printable
 from meshinfer.transport.home_lock import api_of, make_home
 
@@ -41,12 +43,13 @@ def get_model(
 ) -> ModelInfo:
     """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
     from meshinfer.models.pull import pull
+    from meshinfer.system.power import blocking_sleep_assertion
 
     make_home(home)  # with private permissions; the store would create it readable by everyone
     store, notes = store_of(home), list[str]()
 
     def store_model() -> ModelInfo:
-        with bars() as show:
+        with blocking_sleep_assertion() if settings_of(home).stay_awake else nullcontext(), bars() as show:
             info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
             if info is None:
                 options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}

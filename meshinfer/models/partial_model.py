@@ -1,13 +1,15 @@
 """A model that is being pulled: the directory that its source fills, and notes for the next attempt.
 
-The next pull continues one that was killed. If the source has changed (another revision is another source), it starts
-from the beginning, so that two versions are never mixed.
+The next pull continues one that was killed. If the source has changed (another revision is another source), it keeps
+only the weights whose SHA-256 is the same, so that two versions are never mixed.
 """
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -25,6 +27,10 @@ from meshinfer.wire.messages import ModelFile
 _HUB = "hub"
 _STATE = "state"
 _AUTOMATIC = "automatic"
+_WEIGHTS = "weights"
+"""The SHA-256 of each weight file that is being downloaded, by name, as JSON."""
+_EARLIER = "earlier"
+"""A directory in `scratch` with the weights of earlier revisions, whole or partial, each named by its SHA-256."""
 _NOTE = "source"
 """A file in the directory of an unfinished model. It contains the model id, a line feed and the source."""
 
@@ -88,8 +94,11 @@ class PartialModel:
         state = self.root / _STATE
         has_changed = state.exists() and state.read_text(encoding="utf-8") != self.provenance.state
         if _read_note(self.root) != (self.model_id, source) or has_changed:
-            remove_tree(self.root)
-            self.root.mkdir(parents=True)
+            if hub and self.hub:
+                self._keep_only_weights()
+            else:
+                remove_tree(self.root)
+                self.root.mkdir(parents=True)
             (self.root / _NOTE).write_bytes(f"{self.model_id}\n{source}".encode())
             if self.provenance.state:
                 state.write_text(self.provenance.state, encoding="utf-8")
@@ -103,6 +112,32 @@ class PartialModel:
         self.files.mkdir(exist_ok=True)
         self.scratch.mkdir(exist_ok=True)
         remove(self.files / own_code.DECISION)  # of an earlier attempt
+
+    def partial_file(self, name: str) -> Path:
+        """Where a file is until its download is complete."""
+        return self.scratch / f"{name}.part"
+
+    def expect_weights(self, digests: Mapping[str, str]) -> None:
+        """Record the SHA-256 of all weight files by name, and continue those that an earlier revision had too."""
+        if not (digests and self.hub):
+            return
+        known = {name: digest for name, digest in digests.items() if digest.isalnum()}
+        write_atomically(self.root / _WEIGHTS, json.dumps(known).encode())
+        for name, digest in known.items():
+            with suppress(FileNotFoundError):
+                move(self.scratch / _EARLIER / digest, self.partial_file(name))
+        remove_tree(self.scratch / _EARLIER, ignore_errors=True)
+
+    def _keep_only_weights(self) -> None:
+        earlier = self.scratch / _EARLIER
+        with suppress(FileNotFoundError, ValueError):
+            for name, digest in json.loads((self.root / _WEIGHTS).read_bytes()).items():
+                for path in filter(Path.is_file, (self.partial_file(name), self.files / name)):
+                    earlier.mkdir(exist_ok=True)
+                    move(path, earlier / digest)
+        _delete_others(
+            self.root, {_NOTE, _HUB, *(path.relative_to(self.root).as_posix() for path in earlier.glob("*"))}
+        )
 
     def rename_source(self, source: str) -> None:
         """Let `begin` continue this attempt under another name of its source."""

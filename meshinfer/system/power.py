@@ -16,8 +16,8 @@ import re
 import shutil
 import sys
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ import psutil
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.system import processes as blocking
 from meshinfer.system.async_processes import start_child, stop_child
 from meshinfer.system.processes import DEVNULL, PIPE, tool_output
 
@@ -163,6 +164,22 @@ async def sleep_assertion() -> AsyncGenerator[None]:
     finally:
         for process in processes:
             await stop_child(process, _END_SECONDS)  # it may wait for a bus that does not respond
+
+
+@contextmanager
+def blocking_sleep_assertion() -> Generator[None]:
+    """`sleep_assertion` for a command, which has no event loop."""
+    with ExitStack() as stack:
+        if sys.platform == "win32":
+            stack.enter_context(windows.power_request(_REASON))
+        for command in inhibitors():
+            with suppress(OSError):
+                process, _ = blocking.start_child([*command, "cat"], stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL)
+                assert process.stdin is not None
+                stack.callback(blocking.kill_child, process)
+                stack.callback(blocking.has_ended, process, _END_SECONDS)
+                stack.callback(process.stdin.close)
+        yield
 
 
 async def stay_awake(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.cli.doctor import machine
-from meshinfer.system.power import sleep_assertion
+from meshinfer.system.power import blocking_sleep_assertion, sleep_assertion
 
 pytestmark = pytest.mark.posix("Windows has a power request instead of these tools")
 
@@ -61,6 +61,14 @@ async def test_the_tools_of_the_platform_run_until_the_end_of_the_assertion(
     ended = ended_tools(tools)
     assert ended.keys() == asked.keys()
     assert all(ended[name].startswith(options) for name, options in asked.items())
+
+
+def test_a_command_holds_the_assertion_without_an_event_loop(tools: Path) -> None:
+    for name in ("caffeinate", "systemd-inhibit"):
+        install(tools / name, 'for last; do :; done; "$last" && echo "$@" > "$0.ended"')
+    with blocking_sleep_assertion():
+        assert not ended_tools(tools)
+    assert ended_tools(tools)
 
 
 def test_the_assertion_ends_with_a_killed_agent(tools: Path) -> None:

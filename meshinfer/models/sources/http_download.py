@@ -7,17 +7,20 @@ The caller pins the file's revision in the URL, so a partial file is always the 
 from __future__ import annotations
 
 import re
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
+from itertools import islice
 from pathlib import Path
 
 import httpx
 
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
-from meshinfer.base.units import GIB
+from meshinfer.base.units import GIB, MIB
 from meshinfer.system.files import remove, resize
 
 SILENCE_SECONDS = 30.0
@@ -27,9 +30,14 @@ TRIES = 5
 server asks for."""
 MAX_PAUSE_SECONDS = 310.0
 """The longest pause that a server may ask for. The windows of the hub's rate limit have 300 s."""
+OUTAGE_SECONDS = 24 * 3600.0
+"""How long a download that is under way waits for its server. Only pauses count, so a suspend uses none of it."""
 MAX_RANGE_BYTES = 16 * GIB
 """Larger files are requested in ranges of this size. The hub returns 400 for a request for a whole file of 400 GB, and its
 limit has been as low as 50 GB."""
+BLOCK_BYTES = 32 * MIB
+"""What each of several connections requests at a time, and holds in memory. 100 MB/s take 900 requests in a window of the
+hub's rate limit."""
 BUSY = (408, 425, 429, 500, 502, 503, 504)
 _POLL_SECONDS = 0.2
 _RATE_LIMIT = re.compile(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d+)")
@@ -64,13 +72,20 @@ def download(
     tell: Callable[[str], None] = lambda _: None,
     *,
     only_beginning: bool = False,
+    is_under_way: Callable[[], bool] = lambda: False,
+    connections: int = 1,
 ) -> None:
     """Download the rest of the partial file `half` until it has `size_bytes`, or the size that the server names.
 
     With `only_beginning`, the server's file is longer, and only its first `size_bytes` are downloaded.
 
     `look` is called several times a second with the number of bytes so far. It may raise to end the download. `tell` is
-    called with the reason for a pause, and with "" after it.
+    called with the reason for a pause, and with "" when data arrives again.
+
+    Once `is_under_way`, the route is known to work, so the causes of PeerLost count as an outage for `OUTAGE_SECONDS`. A
+    router without a line may send its own page or certificate.
+
+    Further `connections` open after one has received a whole block, at the start and after each failure.
 
     Raises:
         PeerLost: the server repeatedly does not respond or is busy, sends a web page, or has an untrusted certificate.
@@ -79,15 +94,17 @@ def download(
         httpx.HTTPError, httpx.InvalidURL: the request cannot be sent, or its redirects never end.
     """
     half.touch()
-    failures = 0
+    failures, waited_seconds = 0, 0.0
     while True:
         have = half.stat().st_size
         if size_bytes is not None and have >= size_bytes:
             break
         look(have)
-        pause_seconds = 2.0**failures
+        pause_seconds = backoff_seconds = 2.0 ** min(failures, TRIES - 1)
+        is_split = connections > 1 and (size_bytes or 0) > have + BLOCK_BYTES
+        span = _range(have, have + BLOCK_BYTES if is_split else size_bytes, only_beginning or is_split)
         try:
-            with client.stream("GET", url, headers=_range(have, size_bytes, only_beginning)) as response:
+            with client.stream("GET", url, headers=span) as response:
                 if response.status_code in BUSY:
                     pause_seconds = asked_pause(response.headers, pause_seconds)
                 if response.status_code == 416:  # the partial file is longer than the server's file
@@ -96,28 +113,38 @@ def download(
                     response.raise_for_status()
                     _refuse_page(response, half.stem)
                     size_bytes = size_bytes if size_bytes is not None else _file_size(response)
+                    if failures:
+                        tell("")
                     _receive(response, half, have, size_bytes, look)
                     if size_bytes is None:
                         return  # without a size, the end of the response is the end of the file
+            if is_split and size_bytes and half.stat().st_size == have + BLOCK_BYTES:
+                _receive_blocks(client, url, half, size_bytes, connections, look)
             reason = "it closed the connection early"
         except httpx.HTTPStatusError as error:
             if error.response.status_code not in BUSY:
                 raise
             reason = busy_reason(error.response.status_code)
-        except httpx.TransportError as error:
-            _raise_if_lasting(error)
-            reason = one_line(error)
-        failures = 0 if half.stat().st_size > have else failures + 1
-        if failures == TRIES or (failures and pause_seconds > MAX_PAUSE_SECONDS):
+        except (httpx.TransportError, PeerLost) as error:
+            if not is_under_way():
+                _raise_if_lasting(error)
+            reason = error.what if isinstance(error, PeerLost) else one_line(error)
+        if half.stat().st_size > have:
+            failures, waited_seconds = 0, 0.0
+            continue
+        failures += 1
+        if failures >= TRIES:  # `Retry-After: 0` must not cause a busy loop
+            pause_seconds = max(pause_seconds, backoff_seconds)
+        waited_seconds += pause_seconds
+        is_outage = is_under_way() and waited_seconds <= OUTAGE_SECONDS
+        if not is_outage and (failures >= TRIES or pause_seconds > MAX_PAUSE_SECONDS):
             wait = f"in {pause_seconds:.0f} s" if pause_seconds > 2.0**TRIES else "later"
             raise PeerLost(
                 f"{httpx.URL(url).host} does not send {half.stem}: {reason}",
                 do=f"pull again {wait} to continue from here",
             )
-        if failures:
-            tell(f"waiting {pause_seconds:.0f} s for {httpx.URL(url).host}: {reason}")
-            pause(pause_seconds, lambda done=have: look(done))
-            tell("")
+        tell(f"waiting for {httpx.URL(url).host}, next try in {pause_seconds:.0f} s: {reason}")
+        pause(pause_seconds, lambda done=have: look(done))
     if only_beginning:
         resize(half, size_bytes)  # a server that ignores ranges has sent a little more
     elif half.stat().st_size != size_bytes:
@@ -152,9 +179,9 @@ def one_line(error: BaseException) -> str:
     return lines[0][:200] if lines else type(error).__name__
 
 
-def _raise_if_lasting(error: httpx.TransportError) -> None:
+def _raise_if_lasting(error: httpx.TransportError | PeerLost) -> None:
     """Raise an error that another request cannot fix."""
-    if isinstance(error, httpx.UnsupportedProtocol | httpx.LocalProtocolError):
+    if isinstance(error, PeerLost | httpx.UnsupportedProtocol | httpx.LocalProtocolError):
         raise error
     if rejected := rejected_certificate(error):  # after a redirect, the request has another host than the hub
         raise PeerLost(f"{error.request.url.host} cannot be reached: {rejected}", do=TRUST_REMEDY) from error
@@ -201,6 +228,45 @@ def _receive(
             done += len(chunk)
             if size_bytes is not None and done > size_bytes:
                 return
+
+
+def _receive_blocks(
+    client: httpx.Client, url: str, half: Path, size_bytes: int, connections: int, look: Callable[[int], None]
+) -> None:
+    """Request several blocks at once and append them in order, so `half` never has a hole. Returns at the first failure."""
+    ended = threading.Event()
+
+    def receive(begin: int, end: int, data: bytearray) -> None:
+        span = _range(begin, end, only_beginning=True)
+        # The caller's next request reports a lasting error. RuntimeError: a stopped pull has closed the client.
+        with suppress(httpx.HTTPError, RuntimeError), client.stream("GET", url, headers=span) as response:
+            if response.status_code == 206:
+                for chunk in response.iter_bytes():
+                    if ended.is_set() or len(data) + len(chunk) > end - begin:
+                        return
+                    data.extend(chunk)
+
+    def start(begin: int) -> tuple[threading.Thread, bytearray]:
+        end, data = min(begin + BLOCK_BYTES, size_bytes), bytearray()
+        thread = threading.Thread(target=receive, args=(begin, end, data), name="block", daemon=True)
+        thread.start()
+        return thread, data
+
+    blocks = map(start, range(half.stat().st_size, size_bytes, BLOCK_BYTES))
+    try:
+        window = deque(islice(blocks, connections))
+        with half.open("ab") as out:
+            while window:
+                thread, data = window[0]
+                thread.join(_POLL_SECONDS)
+                look(out.tell() + sum(len(each) for _, each in window))
+                if not thread.is_alive():
+                    if out.write(data) < BLOCK_BYTES:
+                        return
+                    window.popleft()
+                    window.extend(islice(blocks, 1))
+    finally:
+        ended.set()
 
 
 def pause(seconds: float, look: Callable[[], None]) -> None:

@@ -142,7 +142,8 @@ class HubSource:
             self.fingerprint(watch, None)
         if self._cached:
             return self._from_cache(self._cached, staging, watch)
-        repository, revision, listed = HubRepository(self.repository), self._revision, self._listed
+        repository = HubRepository(self.repository, outlasts_outages=True)
+        revision, listed = self._revision, self._listed
         names = [file.name for file in listed]
         if is_adapter_alone(names) and not repository.tag:
             with temporary_directory("meshinfer-adapter-") as temporary:

@@ -6,13 +6,13 @@ transfers the files, because it resumes after a kill and the library does not.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TypeVar
@@ -25,10 +25,11 @@ from huggingface_hub.utils import build_hf_headers
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
+from meshinfer.base.units import MIB
 from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
-from meshinfer.models.formats.filenames import CONFIG, flat_name
+from meshinfer.models.formats.filenames import CONFIG, flat_name, is_stored_weights
 from meshinfer.models.formats.safetensors import MAX_HEADER_BYTES
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver, Stopped
@@ -55,6 +56,8 @@ _RESPONSE_SECONDS = min(max(30.0, float(constants.HF_HUB_ETAG_TIMEOUT)), _MAX_TI
 _SILENCE_SECONDS = min(max(SILENCE_SECONDS, float(constants.HF_HUB_DOWNLOAD_TIMEOUT)), _MAX_TIMEOUT_SECONDS)
 _DOWNLOADS_AT_ONCE = 4
 """One connection to the hub's CDN rarely uses a fast link fully; more than 8 exceed its rate limit."""
+_LARGE_BYTES = 256 * MIB
+"""Files of this size share the connections that other files leave unused."""
 _POLL_SECONDS = 0.2
 _HEADER_BYTES = 32 * 1024
 """First request for a header. Those of 4-bit models in files of 5 GB have 20 to 30 KB."""
@@ -118,6 +121,9 @@ class HubRepository:
     """Which of its GGUF models is meant (`quantisations`)."""
     last_transfer: MeasuredDownload = field(default=MeasuredDownload(), init=False)
     """What the last call of `fetch` has downloaded."""
+    outlasts_outages: bool = False
+    """Whether downloads wait for a lost network, once weights have arrived. Those come from another host than the rest."""
+    _has_weights: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         self.name, self.tag = split_tag(self.name)
@@ -170,6 +176,37 @@ class HubRepository:
             on_pause(f"waiting {seconds:.0f} s for {endpoint()}: {busy_reason(status)}")
             pause(seconds, poll)
 
+    def _download(
+        self,
+        client: httpx.Client,
+        revision: str,
+        file: HubFile,
+        path: Path,
+        progress: _SharedProgress,
+        end: int | None = None,
+        connections: int = 1,
+    ) -> None:
+        """Continue `path` up to `end`, by default that of the file."""
+        is_weights = is_stored_weights(file.stored_name)
+
+        def count(done_bytes: int) -> None:
+            if is_weights and done_bytes:
+                self._has_weights = True
+            progress.count(file.name, done_bytes)
+
+        download(
+            client,
+            hf_hub_url(self.name, file.name, revision=revision),
+            path,
+            file.size_bytes if end is None else end,
+            count,
+            progress.set_pause,
+            only_beginning=end is not None,
+            is_under_way=lambda: self.outlasts_outages and self._has_weights,
+            connections=connections,
+        )
+        count(path.stat().st_size)
+
     def fetch(
         self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
     ) -> list[HubFile]:
@@ -182,16 +219,17 @@ class HubRepository:
                     do="download it without one of them, and pull that directory",
                 )
         files = self.measure(revision, files, watch)
+        staging.expect_weights({file.stored_name: file.sha256 for file in files if is_stored_weights(file.stored_name)})
         wanted = [file for file in files if not _is_complete(staging.files / file.stored_name, file)]
         for file in wanted:
             if not staging.reuse(file.stored_name, file.sha256) and (path := self._cached(file, revision, watch)):
                 take_file(path, file.stored_name, staging, watch)
         wanted = [file for file in wanted if not _is_complete(staging.files / file.stored_name, file)]
-        partial_files = {file.name: staging.scratch / f"{file.stored_name}.part" for file in wanted}
+        partial_files = {file.name: staging.partial_file(file.stored_name) for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
         have = sum(unfinished.stat().st_size for unfinished in partial_files.values() if unfinished.is_file())
         require_free(staging.root, total - have, f"downloading {self.name}")
-        progress = _SharedProgress()
+        progress, large = _SharedProgress(), [file for file in wanted if (file.size_bytes or 0) >= _LARGE_BYTES]
 
         def show(done: int) -> None:
             what = f"downloading {self.name}, {done} of {len(wanted)} files"
@@ -200,17 +238,10 @@ class HubRepository:
         with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
-                url, unfinished = hf_hub_url(self.name, file.name, revision=revision), partial_files[file.name]
+                unfinished = partial_files[file.name]
                 unfinished.parent.mkdir(exist_ok=True)
-                download(
-                    client,
-                    url,
-                    unfinished,
-                    file.size_bytes,
-                    lambda done: progress.count(file.name, done),
-                    progress.set_pause,
-                )
-                progress.count(file.name, unfinished.stat().st_size)
+                connections = math.ceil(_DOWNLOADS_AT_ONCE / len(large)) if file in large else 1
+                self._download(client, revision, file, unfinished, progress, connections=connections)
                 (staging.files / file.stored_name).parent.mkdir(exist_ok=True)
                 move(unfinished, staging.files / file.stored_name)
 
@@ -234,14 +265,13 @@ class HubRepository:
         progress, what = _SharedProgress(), f"downloading {self.name}"
         with hub_errors(self.name), open_hub_client() as client:
 
-            def fetch(url: str) -> None:
-                poll = partial(progress.count, file.name)
-                download(client, url, unfinished, end, poll, progress.set_pause, only_beginning=True)
+            def fetch(file: HubFile) -> None:
+                self._download(client, revision, file, unfinished, progress, end, _DOWNLOADS_AT_ONCE)
 
             def show(_: int) -> None:
                 watch(progress.pause or what, progress.done_by_name.get(file.name, begin), file.size_bytes or end)
 
-            _in_parallel(fetch, [hf_hub_url(self.name, file.name, revision=revision)], progress, show)
+            _in_parallel(fetch, [file], progress, show)
         move(unfinished, staging.files / file.stored_name)
 
     def fetch_verified(
@@ -275,8 +305,7 @@ class HubRepository:
         with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
-                url, path = hf_hub_url(self.name, file.name, revision=revision), directory / file.stored_name
-                size = file.size_bytes
+                path, size = directory / file.stored_name, file.size_bytes
                 if size is None:
                     raise PeerLost(f"{endpoint()} does not report the size of {file.name} of {self.name}", do=ELSEWHERE)
 
@@ -284,8 +313,7 @@ class HubRepository:
                 end, more = 0, _HEADER_BYTES
                 while more > 0:
                     end = min(end + more, size)
-                    poll = partial(progress.count, file.name)
-                    download(client, url, path, end, poll, progress.set_pause, only_beginning=True)
+                    self._download(client, revision, file, path, progress, end)
                     more = missing_bytes(path, size)
                 resize(path, size)
 

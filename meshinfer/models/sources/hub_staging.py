@@ -38,7 +38,7 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
 
     Raises Refused if the model can only be pulled as a whole, otherwise as a pull. What has arrived is kept, and the next call continues.
     """
-    repository = HubRepository(model_id)
+    repository = HubRepository(model_id, outlasts_outages=True)
     with store.making(model_id, watch) as staging:
         known = read_description(staging.root / INDEX) if staging.source.startswith(SOURCE) else None
         if known is None:

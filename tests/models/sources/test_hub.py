@@ -107,6 +107,31 @@ def test_a_file_that_the_hub_refuses_to_send_whole_is_fetched_in_ranges(
     store.verify(REPOSITORY, deep=True)
 
 
+@pytest.mark.parametrize("fault", [None, "cut", PAGE, Reply(429)])
+def test_a_large_file_arrives_over_several_connections(
+    store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch, fault: Reply | str | None
+) -> None:
+    together, turns = threading.Barrier(4, timeout=60), iter(range(4))
+
+    def next_of(_: HubServer, _replies: list[Reply]) -> Reply | None:
+        has_begun = "model.safetensors" in hub.names_got()
+        if has_begun and next(turns, None) is not None and together.wait() == 1:
+            hub.cut_at = 1000 if fault == "cut" else 0
+            return fault if isinstance(fault, Reply) else None
+        return None
+
+    get(store)  # so that the next pull requests only weights
+    files, hub.revision = hub.repositories[REPOSITORY], "f00d" * 10
+    files["model.safetensors"] = weights = files["model.safetensors"][: -3 * MIB] + os.urandom(3 * MIB)
+    hub.served.clear()
+    monkeypatch.setattr("meshinfer.models.sources.hub_repository._LARGE_BYTES", MIB)
+    monkeypatch.setattr(downloads, "BLOCK_BYTES", MIB // 2)
+    monkeypatch.setattr(HubServer, "next_of", next_of)
+    get(store)
+    assert (next(turns, None), together.broken) == (None, False)
+    assert (store.path(REPOSITORY) / "model.safetensors").read_bytes() == weights
+
+
 def test_an_address_of_the_hub_can_be_pulled(store: ModelStore, hub: HubServer) -> None:
     get(store, "https://huggingface.co/owner/tiny")
     assert store.info(REPOSITORY) is not None
@@ -269,7 +294,8 @@ def test_a_killed_pull_is_resumed(tmp_path: Path, store: ModelStore, hub: HubSer
     store.verify(REPOSITORY, deep=True)
 
 
-def test_a_stopped_pull_is_resumed(store: ModelStore, hub: HubServer) -> None:
+@pytest.mark.parametrize("is_revised", [False, True])
+def test_a_stopped_pull_is_resumed(store: ModelStore, hub: HubServer, is_revised: bool) -> None:
     seen: list[Progress] = []
 
     def stop() -> bool:
@@ -280,6 +306,9 @@ def test_a_stopped_pull_is_resumed(store: ModelStore, hub: HubServer) -> None:
         pull(REPOSITORY, store, seen.append, should_stop=stop, describe=describe_tiny)
     hub.go_on.set()
     assert store.unfinished()[REPOSITORY] >= MIB
+    if is_revised:
+        hub.revision = "f00d" * 10
+        hub.repositories[REPOSITORY]["chat_template.jinja"] = b"{{ messages }}"
     get(store)
     assert [span for _, name, span in hub.served if name == "model.safetensors"][-1]
 
@@ -308,6 +337,27 @@ def test_an_interrupted_pull_starts_again_if_the_revision_has_changed(store: Mod
 def test_a_broken_connection_is_resumed_automatically(store: ModelStore, hub: HubServer, sizes: bool) -> None:
     hub.cut_at, hub.sizes = 2_000_000, sizes
     get(store)
+    store.verify(REPOSITORY, deep=True)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_download_waits_a_day_for_the_network(
+    store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch, returns: bool
+) -> None:
+    def next_of(_: HubServer, _replies: list[Reply]) -> Reply | None:
+        return outage.pop() if outage and not hub.cut_at else None
+
+    hour = Reply(503, {"Retry-After": "3600"})
+    outage, hub.cut_at = [PAGE, hour] * (12 if returns else 25), 2_000_000
+    monkeypatch.setattr("meshinfer.models.sources.hub_repository._DOWNLOADS_AT_ONCE", 1)
+    monkeypatch.setattr(HubServer, "next_of", next_of)
+    monkeypatch.setattr(downloads, "pause", lambda *_: None)
+    if not returns:
+        with pytest.raises(PeerLost, match="does not send"):
+            get(store)
+        outage.clear()
+    get(store)
+    assert not outage
     store.verify(REPOSITORY, deep=True)
 
 
