@@ -90,7 +90,7 @@ def provide_model(
 ) -> str:
     """The id of the model that `name` means, or the name of an own model. Missing weights are pulled to the node at `url`.
 
-    With `must_fit`, a GGUF model that is larger than the mesh's memory is refused before its download. `form` is the form of
+    With `must_fit`, a model that is larger than the mesh's memory is refused before its download. `form` is the form of
     a catalogue's model to pull, instead of the fastest one.
 
     Raises:
@@ -117,7 +117,7 @@ def provide_model(
     model = what if meant else found.get(what, what)
     if model not in names.held or (names.is_unlisted(model) and not (meant and meant.own)):
         if not meant and (alias := open_alias(name, what)):
-            return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own)
+            return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own, must_fit=True)
         model = pull(what)
     if is_own:
         advise_if_slow(model, url, api_key, home)

@@ -57,6 +57,7 @@ def with_form(
     *,
     wanted: str = "",
     offers_llama: bool = False,
+    must_fit: bool = False,
 ) -> _Result:
     """Call `action` with the id of the form that suits the mesh, and with the other one's if the hub refuses that.
 
@@ -68,8 +69,11 @@ def with_form(
         home: the value of `--home`.
         wanted: take the form of this name.
         offers_llama: the agent is this machine's, so llama.cpp is offered if it would be many times faster here.
+        must_fit: raise NoRoom if no form fits.
     """
     chosen = None if wanted else chosen_forms(url, api_key, home, alias).get(alias)
+    if chosen and must_fit:
+        chosen.require_fit()
     is_slow_here = offers_llama and chosen and chosen.needs_llama and _own_ids(url, api_key) & {*chosen.needs_llama}
     if is_slow_here and _offer_llama(alias, home, api_key):
         chosen = chosen_forms(url, api_key, home, alias).get(alias)
@@ -105,6 +109,8 @@ def advise_if_slow(model: str, url: str, api_key: str, home: Path | None) -> Non
 def _offer_llama(model: str, home: Path | None, api_key: str) -> bool:
     """Offer its installation in a terminal. Returns whether it is installed then."""
     why = f"llama.cpp would run {model} many times faster on this machine"
+    if not own_card(home).arithmetic.converts_weights:
+        why = f"{model} fits only with llama.cpp on this machine"
 
     def require() -> None:
         if LLAMA not in installed_extras():

@@ -226,7 +226,7 @@ def pull_model(
     if stored and as_id and alias_of(stored.origin) == alias:  # it keeps its form
         pull_one(stored.origin)
     elif alias and (as_id or not stored):
-        with_form(alias, pull_one, api_of(place), api_key, home, offers_llama=True)
+        with_form(alias, pull_one, api_of(place), api_key, home, offers_llama=True, must_fit=True)
     else:
         pull_one(meant)
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from meshinfer.base.errors import BadInput, MeshinferError, MissingExtra, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, MissingExtra, NoRoom, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.units import format_bytes
 from meshinfer.models.catalogue import FORMS, about_form, held_as, in_held_form
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.sources.other_stores import found_models
@@ -36,7 +37,15 @@ class ChosenForm:
     fallback_id: ModelId | None = None
     """The other form, which a pull takes if the hub refuses this one."""
     needs_llama: tuple[NodeId, ...] = ()
-    """Nodes on which the installation of llama.cpp would make the model many times faster."""
+    """Nodes on which the installation of llama.cpp would make the model many times faster, or make it fit."""
+    refusal: str = ""
+    """If no form fits into the mesh's memory: a sentence that says so, and what would fit."""
+
+    def require_fit(self) -> None:
+        """Raise NoRoom if the download would be of no use."""
+        if self.refusal:
+            do = f"free memory or add a laptop, or run `meshinfer pull {self.alias}:{self.form}` to download it anyway"
+            raise NoRoom(self.refusal, do=do)
 
 
 def files_at_hand(store: ModelStore) -> set[ModelId]:
@@ -74,7 +83,23 @@ def chosen_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
         # Few of these models have a tokenizer that a node reads without llama.cpp.
         note += f" To take its requests on {names(topology, lacking)} too, run `meshinfer engine install` there."
     about = about_form(alias, form.name)
-    return ChosenForm(alias, form.name, form.model_id, form.size_bytes, about, note, other.model_id, choice.needs_llama)
+    fallback_id = other.model_id if choice.other_fits else None
+    refusal = "" if choice.fits or form.model_id in at_hand else _refusal(alias, form.size_bytes, topology)
+    return ChosenForm(
+        alias, form.name, form.model_id, form.size_bytes, about, note, fallback_id, choice.needs_llama, refusal
+    )
+
+
+def _refusal(alias: str, size_bytes: int, topology: Topology) -> str:
+    nodes = [node for node in topology.nodes if not node.takes_nothing]
+    usable = sum(node.memory_usable_bytes + sum(pool.usable_bytes for pool in node.pools) for node in nodes)
+    text = f"{alias} ({format_bytes(size_bytes)} and its context) does not fit into {format_bytes(usable)} of usable memory"
+    if hidden := [node.node_id for node in nodes if node.has_discrete_gpu and LLAMA not in node.extras]:
+        text += f" (llama.cpp would add the RAM of {names(topology, hidden)})"
+    sizes = {each: min(form.size_bytes for form in forms) for each, forms in FORMS.items()}
+    smaller = sorted((each for each in sizes if sizes[each] < min(usable, sizes[alias])), key=lambda each: -sizes[each])
+    fitting = next((each for each in smaller if choose_form(topology, *FORMS[each]).fits), None)
+    return f"{text}; the largest model that fits is {fitting}" if fitting else text
 
 
 def is_unavailable(error: MeshinferError) -> bool:

@@ -53,7 +53,7 @@ class PartialModel:
     mesh_extras: Collection[str] = ()
     """The extras of the mesh's nodes. A GGUF model that needs one of them is stored also if this node lacks it."""
     mesh_memory_bytes: int = 0
-    """If the model is pulled in order to run now: all memory of the mesh. A larger GGUF model is refused."""
+    """If the model is pulled in order to run now: all memory of the mesh. A larger model is refused."""
     only_describes: bool = False
     """Whether the model is not going to be stored, so that the headers of its weights are enough."""
 

@@ -89,7 +89,7 @@ def pull(
             A model that is taken from another program by its name then follows that program (`follow`).
         notify: called with each sentence that the user should read.
         mesh_extras: the extras of the mesh's nodes. A GGUF model that needs one of them is stored without it.
-        mesh_memory_bytes: if the model is to run at once, all memory of the mesh. A larger GGUF model is refused.
+        mesh_memory_bytes: if the model is to run at once, all memory of the mesh. A larger model is refused.
 
     Raises:
         BadInput, UnknownModel: there is no such model, or it cannot run here.

@@ -9,7 +9,8 @@ The planner places an estimated card of each form, as if no model were loaded. T
 | GGUF is faster by more than `cost.HYSTERESIS` | GGUF |
 | otherwise | MLX |
 
-If no form fits, they are compared as if memory were no limit: further nodes may join.
+If no form fits, each is planned with what it needs installed on every node. If that fails too, the choice says so, and
+they are compared as if memory were no limit: further nodes may join.
 
 A first pull comes seconds after a node's first start, and a download is not taken back. So what is not measured gets a
 typical speed here, not the slow one that the planner assumes.
@@ -48,6 +49,7 @@ TYPICAL_GPU = replace(TYPICAL_CPU, stream_bytes_per_second=1e11, flops_per_secon
 _AMPLE = 1.6
 """Memory for each byte of a form in which it surely fits, also if MLX converts its weights."""
 _WORKLOAD = Workload(concurrency=1)
+_ONLY_MLX = "all nodes compute with MLX"
 _FOUR_BITS = ("q4g64", "q4_k", "q4g32", "q4_0", "q4_1")
 
 
@@ -59,7 +61,10 @@ class FormChoice:
     why: str
     """A clause that can follow "because"."""
     needs_llama: tuple[NodeId, ...] = ()
-    """Nodes on which the installation of llama.cpp would make the model many times faster."""
+    """Nodes on which the installation of llama.cpp would make the model many times faster, or make it fit."""
+    fits: bool = True
+    other_fits: bool = True
+    """False if the other form is known to be too large."""
 
 
 def choose_form(topology: Topology, mlx: ModelForm, gguf: ModelForm, at_hand: Collection[ModelId] = ()) -> FormChoice:
@@ -68,19 +73,30 @@ def choose_form(topology: Topology, mlx: ModelForm, gguf: ModelForm, at_hand: Co
     A form `at_hand`, whose files are on this machine at least in part, is taken unless the other is many times faster.
     """
     nodes = [_unloaded(node) for node in topology.nodes if not node.takes_nothing]
+    if choice := _fastest(nodes, topology, mlx, gguf, at_hand):
+        return choice
+    if _best_plan((replace(node, extras=(*node.extras, mlx.extra)) for node in nodes), topology, _loaded(mlx, gguf)):
+        has_llama = any(LLAMA_ENGINE in node.engines for node in nodes)
+        return FormChoice(mlx, _too_large(gguf) if has_llama else _ONLY_MLX, other_fits=not has_llama)
+    lacking = {node.node_id for node in nodes if node.reads_gguf and LLAMA_ENGINE not in node.extras}
+    if later := _plan_with_llama(nodes, lacking, topology, gguf):
+        needs_llama = tuple(node for node in later.placement.node_ids if node in lacking)
+        return FormChoice(gguf, "the model fits only with llama.cpp", needs_llama, other_fits=False)
+    roomy = [_with_room(node, 4 * gguf.size_bytes) for node in nodes]
+    return replace(_fastest(roomy, topology, mlx, gguf, at_hand) or FormChoice(mlx, _ONLY_MLX), fits=False)
+
+
+def _fastest(
+    nodes: Collection[NodeCard], topology: Topology, mlx: ModelForm, gguf: ModelForm, at_hand: Collection[ModelId]
+) -> FormChoice | None:
+    """The choice by the module's table. None if no form can be placed, or if llama.cpp is neither present nor faster."""
     lacking = {node.node_id for node in nodes if lacks_llama(node)}
     if not (lacking or any(LLAMA_ENGINE in node.engines for node in nodes)):
-        return FormChoice(mlx, "all nodes compute with MLX")
-    # Where the MLX form is the larger one, it includes a vision encoder, which is not loaded.
-    loaded = {mlx: replace(mlx, size_bytes=min(mlx.size_bytes, gguf.size_bytes)), gguf: gguf}
-    for among in (nodes, [_with_room(node, 4 * gguf.size_bytes) for node in nodes]):
-        plans = {form: _best_plan(among, topology, loaded[form]) for form in (mlx, gguf)}
-        installed = (_with_llama(node) if node.node_id in lacking else node for node in among)
-        later = _best_plan(installed, topology, gguf) if lacking else None
-        if later or any(plans.values()):
-            break
-    else:
-        return FormChoice(mlx, "no node has what either form needs")
+        return None
+    plans = {form: _best_plan(nodes, topology, _loaded(form, gguf)) for form in (mlx, gguf)}
+    later = _plan_with_llama(nodes, lacking, topology, gguf)
+    if not (later or any(plans.values())):
+        return None
     seconds = {form: each.objective_seconds if each else inf for form, each in plans.items()}
     needs_llama: tuple[NodeId, ...] = ()
     if later and min(seconds.values()) >= MANY_TIMES * later.objective_seconds:
@@ -93,7 +109,24 @@ def choose_form(topology: Topology, mlx: ModelForm, gguf: ModelForm, at_hand: Co
         return FormChoice(other, "this machine has files of it already", needs_llama)
     chosen = plans[best]
     assert chosen is not None
-    return FormChoice(best, _why(topology, chosen, other, seconds[other] / seconds[best]), needs_llama)
+    why = _why(topology, chosen, other, seconds[other] / seconds[best])
+    return FormChoice(best, why, needs_llama, other_fits=why != _too_large(other))
+
+
+def _loaded(form: ModelForm, gguf: ModelForm) -> ModelForm:
+    """Where the MLX form is the larger one, it includes a vision encoder, which is not loaded."""
+    return replace(form, size_bytes=min(form.size_bytes, gguf.size_bytes))
+
+
+def _plan_with_llama(
+    nodes: Iterable[NodeCard], lacking: Collection[NodeId], topology: Topology, gguf: ModelForm
+) -> Plan | None:
+    installed = (_with_llama(node) if node.node_id in lacking else node for node in nodes)
+    return _best_plan(installed, topology, gguf) if lacking else None
+
+
+def _too_large(form: ModelForm) -> str:
+    return f"the {form.title} form does not fit into the memory"
 
 
 def _why(topology: Topology, chosen: Plan, other: ModelForm, gain: float) -> str:
@@ -110,7 +143,7 @@ def _why(topology: Topology, chosen: Plan, other: ModelForm, gain: float) -> str
     if not any(card.runs_with(node.extras) and set(other.engines) & set(node.engines) for node in topology.nodes):
         needed = {"": "MLX", LLAMA_ENGINE: "llama.cpp"}.get(other.extra, f"the extra {other.extra}")
         return f"the {other.title} form needs {needed}, which no node offers"
-    return f"the {other.title} form does not fit into the memory"
+    return _too_large(other)
 
 
 def _best_plan(nodes: Iterable[NodeCard], topology: Topology, form: ModelForm) -> Plan | None:
@@ -161,7 +194,11 @@ def _with_room(node: NodeCard, more_bytes: int) -> NodeCard:
 
 
 def _with_llama(node: NodeCard) -> NodeCard:
-    return replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE))
+    """The node with llama.cpp on the device that MLX uses. Its card shows no other memory before the installation."""
+    devices = () if node.has_discrete_gpu else llama_devices(node)
+    if not node.is_cpu:
+        devices += (Device("GPU", "", "", node.memory_total_bytes, shares_ram=not node.has_discrete_gpu),)
+    return replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE), devices=devices)
 
 
 def _with_typical_speeds(node: NodeCard) -> NodeCard:

@@ -122,6 +122,14 @@ def test_a_pull_takes_the_other_form_if_one_is_missing_or_gated(machine: Machine
     assert machine.stored() == [MLX]
 
 
+def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Machine):
+    machine.hub.repositories[FORMS["llama-3.3-70b"][0].model_id] = machine.hub.repositories[MLX]
+    result = machine.run("pull", "llama-3.3-70b")
+    assert (result.exit_code, machine.hub.served) == (1, [])
+    assert "the largest model that fits is" in " ".join(result.stderr.split())
+    assert machine.run("pull", "llama-3.3-70b:mlx").exit_code == 0
+
+
 def test_if_both_forms_are_gated_the_error_names_the_chosen_one(machine: Machine):
     machine.hub.files.append(Reply(403, {"X-Error-Code": "GatedRepo"}))
     result = machine.run("pull", ALIAS)

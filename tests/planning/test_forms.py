@@ -14,6 +14,7 @@ from meshinfer.planning.planner import plan
 from meshinfer.planning.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import MAIN_POOL, RAM_POOL, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer_testing.machine_cards import (
@@ -30,6 +31,15 @@ from tests.planning.planning_cases import mesh
 MAC, WIN, PC = macbook(), windows_laptop(), gaming_pc()
 LINUX = replace(PC, name="linux", devices=PC.devices[:1], pools=())
 FAST_METAL = replace(MAC, devices=(MAC.devices[0], replace(MAC.devices[1], speeds=speeds(150, 5000))))
+LARGE_MAC = replace(without_llama(MAC), memory_total_bytes=32 * GIB, memory_usable_bytes=22 * GIB)
+CUDA_PC = replace(
+    PC,
+    platform="Linux",
+    computes_float32=False,
+    memory_usable_bytes=int(9.7 * GIB),
+    devices=(replace(PC.devices[0], pool=RAM_POOL), replace(PC.devices[1], pool=MAIN_POOL)),
+    pools=(MemoryPool(RAM_POOL, 32 * GIB, 22 * GIB),),
+)
 BOTH_ENGINES, ONLY_LLAMA = "qwen3-8b", "qwen3.5-9b"
 
 
@@ -73,6 +83,11 @@ def test_gguf_is_taken_if_the_memory_of_a_windows_node_is_needed() -> None:
 def test_a_form_that_does_not_fit_or_cannot_run_loses() -> None:
     assert choice("llama-3.3-70b", replace(WIN, memory_usable_bytes=39 * GIB)).why.startswith("the GGUF form does not")
     assert choice("inkling-2-mini", PC).why == "the MLX form needs the extra vlm, which no node offers"
+
+
+def test_a_mac_is_asked_to_install_llama_cpp_if_only_that_makes_the_model_fit() -> None:
+    chosen = choice("qwen3-coder-next", LARGE_MAC, CUDA_PC)
+    assert (chosen.form.name, chosen.needs_llama, chosen.fits, chosen.other_fits) == ("gguf", ("macbook",), True, False)
 
 
 def test_loaded_models_do_not_change_the_form() -> None:

@@ -114,21 +114,26 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
         if left.name not in (*weights, PROJECTOR):
             remove_tree(left) if left.is_dir() else remove(left)
     derived = engine_jobs.derive_from_gguf(parts, staging.files, watch)
-    if 0 < staging.mesh_memory_bytes < derived.weight_bytes:
+    require_memory(derived.weight_bytes, staging, may_use_disk=bool(header.get("expert_count")))
+    if runs and derived.extra not in staging.mesh_extras:
+        require_extra(derived.extra, typed_name(staging.model_id))
+    staging.notes.extend(derived.notes)
+
+
+def require_memory(weight_bytes: int, staging: PartialModel, *, may_use_disk: bool = False) -> None:
+    """Raise NoRoom if the weights are larger than `staging.mesh_memory_bytes`."""
+    if 0 < staging.mesh_memory_bytes < weight_bytes:
         name = typed_name(staging.model_id)
         do = "choose a smaller quantisation or add a node"
-        if header.get("expert_count"):
+        if may_use_disk:
             do += ", or let it run slowly with --experts-on-disk"
         if not is_absolute(staging.provenance.origin):  # `plan` takes no path
             do += f"; `meshinfer plan {name}` shows what else helps"
         raise NoRoom(
-            f"{name} needs {format_bytes(derived.weight_bytes)} for its weights, "
+            f"{name} needs {format_bytes(weight_bytes)} for its weights, "
             f"but this mesh has {format_bytes(staging.mesh_memory_bytes)} of memory",
             do=do,
         )
-    if runs and derived.extra not in staging.mesh_extras:
-        require_extra(derived.extra, typed_name(staging.model_id))
-    staging.notes.extend(derived.notes)
 
 
 def convert_again(staging: PartialModel, promised: Mapping[str, str], watch: ProgressObserver) -> Mapping[str, str]:

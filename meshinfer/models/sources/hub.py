@@ -19,7 +19,7 @@ from pathlib import Path
 from huggingface_hub import constants, snapshot_download
 from huggingface_hub.errors import LocalEntryNotFoundError
 
-from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import sha256_of
@@ -57,7 +57,7 @@ from meshinfer.models.manifest import Manifest, has_gguf, has_projector
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
-from meshinfer.models.sources.gguf import take_gguf
+from meshinfer.models.sources.gguf import require_memory, take_gguf
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
 from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files, tagged_id
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
@@ -157,6 +157,12 @@ class HubSource:
             self.transfer = repository.last_transfer
             return {file.stored_name: file.sha256 for file in self._files if file.sha256}
         wanted = prepare(repository, revision, listed, staging, watch)
+        try:
+            require_memory(sum(file.size_bytes or 0 for file in wanted if is_weights(file.name)), staging)
+        except NoRoom:
+            if not (any(staging.scratch.iterdir()) or any(map(is_weights, file_names(staging.files)))):
+                staging.discard()  # or it would be listed as an interrupted download
+            raise
         adapter = self._fetch_adapter(staging.scratch, watch) if has_adapter(names) else None
         files = repository.fetch(revision, wanted, staging, watch)
         self._files, self.transfer = tuple(files), repository.last_transfer

@@ -138,11 +138,14 @@ class Pulls:
         Raises:
             NodeLeaving: this node is shutting down.
             Refused: the running one is of the other kind.
+            NoRoom: no form of the model fits.
         """
         pull = self._by_model.get(model_id)
         if pull is None or pull.ended.is_set() or pull.scope.cancel_called:
             if self._nursery is None:
                 raise NodeLeaving("this node is leaving and pulls no models", do="ask another node")
+            if chosen:
+                chosen.require_fit()
             pull = self._by_model[model_id] = Pull(model_id, spreads=spread)
             if chosen and chosen.note:
                 pull.notes, pull.fallback_id = [chosen.note], chosen.fallback_id

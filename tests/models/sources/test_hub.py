@@ -19,7 +19,7 @@ import huggingface_hub
 import pytest
 from huggingface_hub import constants, snapshot_download
 
-from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.units import MIB
 from meshinfer.models import engine_jobs
 from meshinfer.models.progress import Progress
@@ -242,6 +242,12 @@ def test_a_tokenizer_that_cannot_be_converted_is_refused_before_the_weights_are_
         get(store)
     assert hub.names_got() == MODEL_FILES - {"tokenizer.json", "model.safetensors"} | {"tokenizer.model"}
     assert store.unfinished() == {}
+
+
+def test_a_model_larger_than_the_mesh_is_refused_before_its_weights(store: ModelStore, hub: HubServer) -> None:
+    with pytest.raises(NoRoom, match="but this mesh has"):
+        pull(REPOSITORY, store, lambda _: None, mesh_memory_bytes=MIB)
+    assert (hub.names_got(), store.unfinished()) == ({"config.json"}, {})
 
 
 def test_leftover_weights_are_not_fetched_and_templates_are(store: ModelStore, hub: HubServer) -> None:
