@@ -23,6 +23,12 @@ _GPU_ERROR = re.compile(
     r"\[METAL\]|\[metal::Device\]|\bcu(da|blas|dnn)?[A-Z]\w+.* failed"  # MLX
     r"|exception: access violation|Windows Error 0x"  # on Windows, ctypes turns a crash into an OSError
 )
+_INTERRUPTION = re.compile(r"Impacting ?Interactivity|victim of GPU error|GPU Timeout Error|prior/excessive GPU errors")
+
+
+def is_interruption(text: str) -> bool:
+    """Whether macOS has ended sound GPU work, because it took too long or because other work has failed."""
+    return _INTERRUPTION.search(text) is not None
 
 
 def crash_error(exit_code: int, last_errors: Sequence[str]) -> OutOfMemory | EngineFault | None:
@@ -34,6 +40,7 @@ def crash_error(exit_code: int, last_errors: Sequence[str]) -> OutOfMemory | Eng
     # ggml logs the reason of a GPU's error, and then aborts with a general message.
     if allocation := next(filter(_FAILED_ALLOCATION.search, (message, *last_errors[-_REASON_LINES:])), None):
         return OutOfMemory(f"the engine ran out of memory: {allocation.strip()}")
+    message = next(filter(is_interruption, (message, *last_errors[-_REASON_LINES:])), message)
     return EngineFault(f"the engine aborted: {message}")
 
 

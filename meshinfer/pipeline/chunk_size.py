@@ -35,9 +35,13 @@ class ChunkSize:
         stages: number of stages.
         shared_in_flight: number of chunks in flight while others decode.
         most_scores: limit for tokens × position, if a stage holds a chunk's attention scores in memory; 0: no limit.
+        halvings: how often to halve each size, for a GPU whose long steps the system ends.
     """
 
-    def __init__(self, most_tokens: int, stages: int = 1, shared_in_flight: int = 1, most_scores: int = 0) -> None:
+    def __init__(
+        self, most_tokens: int, stages: int = 1, shared_in_flight: int = 1, most_scores: int = 0, halvings: int = 0
+    ) -> None:
+        self._halvings = halvings
         self._most_tokens, self._stages, self._most_scores = most_tokens, stages, most_scores
         self.most_shared_tokens = min(
             most_tokens, max(MIN_CHUNK_TOKENS, most_tokens // (CHUNK_SHARE * shared_in_flight))
@@ -72,6 +76,7 @@ class ChunkSize:
             size = min(size, max(wanted, least, LEAST_TOKENS))
         if self._most_scores:
             size = min(size, max(1, self._most_scores / (position + size)))
+        size = min(size, max(int(size) >> self._halvings, LEAST_TOKENS))
         return largest if size == largest else 1 << (int(size).bit_length() - 1)
 
     def _seconds_per_token(self, position: int) -> float:

@@ -88,7 +88,13 @@ class Scheduler:
         self._reported_at = 0.0
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None
-        self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
+        self._chunks = ChunkSize(
+            load.prefill_chunk_tokens,
+            self._stages,
+            self._in_flight.prefill_steps,
+            most_scores,
+            self._in_flight.chunk_halvings,
+        )
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = stepper.can_speculate and all_can_drop
         if stepper.draft and not speculates:

@@ -353,6 +353,8 @@ class NodeCard:
     """It is `draining`, but stays and serves its own clients."""
     disk_use: DiskUse | None = field(default=None, kw_only=True)
     """None for earlier releases."""
+    gpu_interruptions: Count = field(default=0, kw_only=True)
+    """How often macOS has lately ended its GPU's work. Each time halves the prefill chunks of its instances."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

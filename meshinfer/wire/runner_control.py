@@ -32,6 +32,8 @@ class StepsInFlight:
     """How much longer than usual a step may take, because stages compile kernels for it."""
     rolls_back: bool = field(default=False, kw_only=True)
     """All seats can roll back recurrent states and sliding windows, for speculative decoding."""
+    chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    """The most `NodeCard.gpu_interruptions` among the seats."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,16 @@ FAILING_MLX = """
         PipelineStage._compute = lambda *step: compute(*step) if next(steps, None) is not None else compute(*step) * {fault}
 """
 """Continues `ENGINE`: the GPU computes 50 steps."""
+WATCHDOG = """
+        def interrupt_long_steps(self, control, *more, step=PipelineStage.step):
+            if not control.recalls and any(count > 16 for _, _, count in control.rows):
+                raise RuntimeError("[METAL] Command buffer execution failed: Impacting Interactivity")
+            return step(self, control, *more)
+
+        PipelineStage._compute, PipelineStage.step = compute, interrupt_long_steps
+"""
+"""Continues `FAILING_MLX`."""
+NO_PROBES = (Path(__file__).with_name("without_probes") / "sitecustomize.py").read_text()
 
 
 @contextmanager
@@ -104,13 +114,27 @@ def test_other_faults_in_a_response(
         assert "engine retry" in finding["do"]
 
 
-@pytest.mark.parametrize("fault", ["float('nan')", pytest.param("os.abort()", marks=pytest.mark.slow)])
-def test_mlx_continues_on_the_cpu(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, fault: str):
-    for name, value in fake_gpus(tmp_path / "fakes", [gpu_line(0, 4000)]).items():
+def with_runner_patch(directory: Path, monkeypatch: pytest.MonkeyPatch, patch: str) -> None:
+    for name, value in fake_gpus(directory / "fakes", [gpu_line(0, 4000)]).items():
         monkeypatch.setenv(name, value)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
-    no_probes = (Path(__file__).with_name("without_probes") / "sitecustomize.py").read_text()
-    (tmp_path / "fakes" / "sitecustomize.py").write_text(no_probes + ENGINE + FAILING_MLX.format(fault=fault))
+    (directory / "fakes" / "sitecustomize.py").write_text(NO_PROBES + ENGINE + patch)
+
+
+def test_an_interrupted_gpu_continues_with_smaller_chunks(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
+):
+    with_runner_patch(tmp_path, monkeypatch, FAILING_MLX.format(fault=1) + WATCHDOG)
+    monkeypatch.setenv("MESHINFER_PREFILL_CHUNK_TOKENS", "32")
+    with laptop(tmp_path, model_store, "mlx") as agent:
+        survives_a_failover(agent)
+        assert not card(agent)["device_faults"]
+        assert card(agent)["accelerator"] == agent.started["accelerator"]
+
+
+@pytest.mark.parametrize("fault", ["float('nan')", pytest.param("os.abort()", marks=pytest.mark.slow)])
+def test_mlx_continues_on_the_cpu(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, fault: str):
+    with_runner_patch(tmp_path, monkeypatch, FAILING_MLX.format(fault=fault))
     with laptop(tmp_path, model_store, "mlx") as agent:
         on_gpu = card(agent)["accelerator"]
         survives_a_failover(agent)

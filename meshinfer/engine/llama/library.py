@@ -18,6 +18,7 @@ from functools import cache
 from typing import Any
 
 from meshinfer.base.errors import EngineFault, MeshinferError, MissingExtra, OutOfMemory
+from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.system.llama_binding import import_binding
 
 log = logging.getLogger(__name__)
@@ -110,6 +111,7 @@ def failure(what: str, kind: type[MeshinferError] = MeshinferError, *, do: str =
     _log.errors.clear()
     if allocation := next(filter(_ALLOCATION_FAILED.search, errors), None):
         return OutOfMemory(f"{what}: {allocation}", do="close other programs, or use a smaller context")
+    errors = [*filter(is_interruption, errors), *errors]  # Metal logs a status first, and then the reason
     return kind(f"{what}: {errors[0]}" if errors else what, do=do)
 
 

@@ -33,8 +33,14 @@ from meshinfer.engine.mlx.cuda import provide_cpu_build, use_cuda
 from meshinfer.system import nvidia
 from meshinfer.system.c_runtime import prepare_c_runtime
 from meshinfer.system.files import fixed_resource_limits, raise_open_files_limit
-from meshinfer.system.host import is_linux
+from meshinfer.system.host import gpu_api, is_linux
 from meshinfer.system.memory import map_large_blocks
+
+_METAL_VARIABLES = {
+    "AGX_RELAX_CDM_CTXSTORE_TIMEOUT": "1",  # or macOS ends long kernels while the display is on (ml-explore/mlx#3267)
+    "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS": "1000",  # or it unwires the weights while the GPU idles
+}
+"""llama.cpp takes both measures by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +108,9 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
     """
     if not _prepared:
         prepare_c_runtime()
+        if gpu_api() == "metal":
+            for name, value in _METAL_VARIABLES.items():
+                os.environ.setdefault(name, value)
         _prepared.append(_prepare(_load_libraries(build=build), only_models))
         if build and not _prepared[0].is_cpu:
             from meshinfer.engine.mlx.trial import try_device  # noqa: PLC0415 - the libraries must be loaded first

@@ -2,7 +2,8 @@
 
 | the runner | consequence |
 |---|---|
-| was on a GPU | that GPU is no longer used |
+| was on a GPU | that GPU is not used for a while |
+| was interrupted by macOS | it starts again on the same GPU, with smaller chunks |
 | was on a GPU with many good steps, or has lived through a suspend | it starts again on the same GPU |
 | was on the CPU | the model is at fault, so the GPUs that failed with it are used again |
 | ran an illegal instruction in llama.cpp | that build is no longer used |
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
@@ -52,7 +54,12 @@ class DeviceBlame:
         if not fault.seat.offload.gpus if is_llama else node.is_cpu:
             self._faulty_models.add(model)
             return None, self._blamed.pop(model, [])
-        if fault.has_slept or fault.steps >= PROVEN_STEPS or model in self._faulty_models:
+        if (
+            fault.has_slept
+            or fault.steps >= PROVEN_STEPS
+            or model in self._faulty_models
+            or is_interruption(fault.what)
+        ):
             return None, []
         # A crash seldom names its GPU. Of several, the one with the fewest layers is the smallest loss.
         gpus = sorted(fault.seat.offload.gpus, key=lambda gpu: (gpu.device_id not in fault.what, gpu.layers))

@@ -1,12 +1,14 @@
 """Remembers which devices have computed a right result, and which have failed.
 
-A verdict holds until the engine's build or a GPU driver changes. Each has its own file in the home, because the agents of several
-GPUs and commands write them at the same time.
+A trial's verdict holds until the engine's build or a GPU driver changes; a ban after a fault in use expires. Each has its own
+file in the home, because the agents of several GPUs and commands write them at the same time.
 """
 
 from __future__ import annotations
 
 import logging
+import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +20,7 @@ import msgspec
 
 from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
-from meshinfer.models.engine_crashes import job_error
+from meshinfer.models.engine_crashes import is_interruption, job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import write_atomically
@@ -31,6 +33,8 @@ log = logging.getLogger(__name__)
 TRIAL_SECONDS = 300.0
 """A driver may first compile all its kernels, on a busy machine. The node serves with its other devices meanwhile."""
 HANGS = f"it computed nothing within {TRIAL_SECONDS:.0f} s"
+BAN_SECONDS = (600.0, 3600.0, 6 * 3600.0, 24 * 3600.0)
+"""After a GPU's first, second and later faults in use. Each return of a faulty GPU costs a failover."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +60,8 @@ class TrialVerdict:
     drivers: str
     failure: str = ""
     """Empty if it works."""
+    expires_at: float = 0.0
+    """Unix time; 0 for never."""
 
     @property
     def warning(self) -> MeshinferError:
@@ -71,13 +77,20 @@ class TrialVerdict:
 class DeviceTrials:
     """The verdicts of one home. All methods block briefly."""
 
-    def __init__(self, home: Path, drivers: Callable[[], str] = driver_versions) -> None:
+    def __init__(
+        self, home: Path, drivers: Callable[[], str] = driver_versions, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._now, self._bans = clock, Counter[TriedDevice]()
         self._directory, self._read_drivers = home / "device-trials", drivers
         self._unsaved: dict[TriedDevice, TrialVerdict] = {}
 
     def verdict(self, device: TriedDevice) -> TrialVerdict | None:
         """None if the device has to be tried."""
         found = self._unsaved.get(device) or self._read(self._path(device))
+        if found and (0 < found.expires_at <= self._now() or is_interruption(found.failure)):
+            with suppress(OSError):
+                self.forget(device)
+            return None
         return found if found and found.device == device else None
 
     def failure(self, device: TriedDevice) -> TrialVerdict | None:
@@ -87,8 +100,14 @@ class DeviceTrials:
         """The verdicts for the current drivers, with any build."""
         return [*filter(None, map(self._read, sorted(self._directory.glob("*.json")))), *self._unsaved.values()]
 
-    def record(self, device: TriedDevice, failure: str = "") -> TrialVerdict:
-        verdict = TrialVerdict(device, self._drivers, " ".join(failure.split())[:240])
+    def ban(self, device: TriedDevice, failure: str) -> TrialVerdict:
+        """Record a fault in use. That of a CPU is an instruction that it lacks, so it does not expire."""
+        seconds = BAN_SECONDS[min(self._bans[device], len(BAN_SECONDS) - 1)]
+        self._bans[device] += 1
+        return self.record(device, failure, 0.0 if device.device_id == CPU_DEVICE else self._now() + seconds)
+
+    def record(self, device: TriedDevice, failure: str = "", expires_at: float = 0.0) -> TrialVerdict:
+        verdict = TrialVerdict(device, self._drivers, " ".join(failure.split())[:240], expires_at)
         try:
             write_atomically(self._path(device), msgspec.json.encode(verdict))
             self._unsaved.pop(device, None)
@@ -134,6 +153,6 @@ async def _try_once(device_id: str) -> str:
         return HANGS
     if done.returncode == 0:
         return ""
-    if isinstance(failure := job_error(done), EngineFault):
+    if isinstance(failure := job_error(done), EngineFault) and not is_interruption(failure.what):
         return failure.what
     raise failure

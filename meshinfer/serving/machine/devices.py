@@ -183,7 +183,7 @@ class NodeDevices:
     def give_up(self, device_id: str, why: str) -> None:
         """Stop offering a device at once, and remember that. Without the CPU, llama.cpp is not offered at all."""
         if self._ports.trials and (device := self.tried(device_id)) and (probe := self._working.pop(device_id, None)):
-            self._warn(device_id, self._ports.trials.record(device, why).warning)
+            self._warn(device_id, self._ports.trials.ban(device, why).warning)
             probe.cancel()
 
     def withdraw(self) -> None:

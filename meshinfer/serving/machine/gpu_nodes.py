@@ -27,6 +27,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
+from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.serving.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice
 from meshinfer.system import nvidia
 from meshinfer.system.async_processes import kill_child, read_lines, send_message, start_child
@@ -109,7 +110,12 @@ async def take_device(
 
     async def ask_on(device: str, own: Settings) -> Facts:
         os.environ[nvidia.DEVICE_VARIABLE] = device
-        facts = await ask_engine(own)
+        try:
+            facts = await ask_engine(own)
+        except EngineFault as error:
+            if not is_interruption(error.what):
+                raise
+            facts = await ask_engine(own)
         for gpu, why in failures.items():  # if no device works, the installation is at fault
             tell(trials.record(mlx_device(gpu), why))
         return facts
@@ -119,6 +125,10 @@ async def take_device(
 
     def has_failed(gpu: nvidia.Gpu | None) -> bool:
         if failed := trials.failure(mlx_device(gpu)):
+            if failed.expires_at:  # an agent that starts without its GPU cannot return to it
+                with suppress(OSError):
+                    trials.forget(failed.device)
+                return False
             tell(failed)
         return failed is not None
 

@@ -19,6 +19,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.config import Settings
+from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.machine.device_choice import DeviceRules
@@ -36,6 +37,9 @@ from meshinfer.topology.devices import Device
 from meshinfer.wire.runner_control import COMPUTED_NAN
 
 log = logging.getLogger(__name__)
+
+INTERRUPTION_SECONDS = 6 * 3600.0
+"""For this long after an interruption, new epochs get smaller chunks. Each further one reloads the weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +130,18 @@ class NodeHardware:
             if device := self._failed_gpu if device_id == MLX_GPU else self.devices.tried(device_id):
                 with suppress(OSError):
                     self._trials.forget(device)
+        if is_interruption(fault.what):
+            log.warning("macOS has interrupted the GPU, so %s continues with smaller prefill chunks", model_id)
+            self._ports.this_node.announce(gpu_interruptions=card.gpu_interruptions + 1)
+            nursery.start_soon(self._forget_interruption)
         if fault.what == COMPUTED_NAN:
             # Padded steps and a last stage's prefill are not checked, so blocks with NaN may be stored already.
             nursery.start_soon(self._clear_cache, model_id)
+
+    async def _forget_interruption(self) -> None:
+        await trio.sleep(INTERRUPTION_SECONDS)
+        node = self._ports.this_node
+        node.announce(gpu_interruptions=node.own_card().gpu_interruptions - 1)
 
     async def _clear_cache(self, model_id: ModelId) -> None:
         try:
@@ -140,7 +153,7 @@ class NodeHardware:
         if device_id != MLX_GPU:
             self.devices.give_up(device_id, why)
         else:
-            verdict = self._trials.record(mlx_device(self._gpu), why)
+            verdict = self._trials.ban(mlx_device(self._gpu), why)
             log.warning("%s", verdict.warning)
             if self._further:
                 self._ports.this_node.start_draining()

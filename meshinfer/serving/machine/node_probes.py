@@ -12,6 +12,7 @@ import trio
 
 from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import ModelId, PlacementId, digest_hex
+from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard, with_kv_format
@@ -133,7 +134,7 @@ def device_probe(
             return await ask_process(question)
         except EngineFault as error:
             # A GPU that holds layers works. It may only lack the memory for a probe.
-            if not device.is_cpu and device.device_id not in card().gpus_in_use:
+            if not device.is_cpu and device.device_id not in card().gpus_in_use and not is_interruption(error.what):
                 on_crash(error.what)
                 await trio.lowlevel.checkpoint()  # that may have cancelled this probe
             raise

@@ -83,4 +83,11 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
     rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
-    return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds, rolls_back=rolls_back)
+    return StepsInFlight(
+        micro_batches,
+        predicted.chunks_in_flight,
+        fuses,
+        compile_seconds,
+        rolls_back=rolls_back,
+        chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),
+    )

@@ -10,8 +10,10 @@ import pytest
 from meshinfer.base.errors import EngineFault
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
+from meshinfer.models.engine_crashes import crash_error, unexpected_error
 from meshinfer.serving.machine import gpu_nodes
 from meshinfer.serving.machine.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
+from meshinfer.serving.machine.device_trials import BAN_SECONDS, DeviceTrials
 from meshinfer.system import nvidia
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
@@ -70,3 +72,39 @@ async def test_mlx_tries_a_faulty_gpu_only_once(
         await gpu_nodes.take_device(Settings(home=tmp_path), ask_engine, unused.append)
     assert devices == asked
     assert ["it computed NaN" in each.text and "engine retry" in each.do for each in unused] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_banned"),
+    [
+        ("Impacting Interactivity (0000000e:kIOGPUCommandBufferCallbackErrorImpactingInteractivity)", False),
+        ("Discarded (victim of GPU error/recovery) (00000005:kIOGPUCommandBufferCallbackErrorInnocentVictim)", False),
+        ("Caused GPU Timeout Error (00000002:kIOGPUCommandBufferCallbackErrorTimeout)", False),
+        ("Caused GPU Address Fault Error (0000000b:kIOGPUCommandBufferCallbackErrorPageFault)", True),
+    ],
+)
+def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_banned: bool):
+    text, gpu = f"[METAL] Command buffer execution failed: {reason}", gpu_nodes.mlx_device(None)
+    for error in (
+        unexpected_error(RuntimeError(text)),
+        crash_error(-6, [f"libc++abi: terminating due to uncaught exception of type std::runtime_error: {text}"]),
+        crash_error(-6, [f"error: {reason}", "ggml-metal-context.m:235: fatal error"]),
+    ):
+        assert isinstance(error, EngineFault)
+        assert DeviceBlame().judge(fault(engine="mlx", what=error.what), MAC)[0] == (MLX_GPU if is_banned else None)
+    DeviceTrials(tmp_path).record(gpu, text)  # as earlier releases did
+    assert bool(DeviceTrials(tmp_path).failure(gpu)) == is_banned
+
+
+def test_only_a_failed_trial_bans_permanently(tmp_path: Path):
+    now, gpu = 0.0, gpu_nodes.mlx_device(None)
+    trials = DeviceTrials(tmp_path, clock=lambda: now)
+    for seconds in (*BAN_SECONDS, BAN_SECONDS[-1]):
+        trials.ban(gpu, "it aborted")
+        now += seconds - 1
+        assert trials.failure(gpu)
+        now += 1
+        assert (trials.verdict(gpu), trials.all()) == (None, [])
+    trials.record(gpu, "it aborted")
+    now *= 100
+    assert trials.failure(gpu)
