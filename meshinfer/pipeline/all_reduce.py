@@ -67,7 +67,7 @@ class RankExchange:
         began = heard_at = time.monotonic()
         # After a pause, the step began later than the last exchange ended.
         computed_since = max(self._ended_at, self._progress.busy_since or began)
-        allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * (began - computed_since)
+        allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * (began - computed_since) + self._progress.paging_seconds
         transfers = [_PairExchange(channel, header, pieces, len(data)) for channel in self._others]
         waiting, is_late = transfers, False
         while waiting := [transfer for transfer in waiting if not transfer.advance()]:

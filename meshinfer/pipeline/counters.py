@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 
-from meshinfer.pipeline.step_timeout import context_factor
+from meshinfer.pipeline.step_timeout import ColdSteps, context_factor, paging_seconds
 from meshinfer.system.memory import peak_resident_bytes, resident_bytes
 from meshinfer.wire.runner_control import Heartbeat
 
@@ -50,6 +50,8 @@ class RunnerCounters:
     is_encoding: bool = field(default=False, kw_only=True)
     has_computed_nan: bool = field(default=False, kw_only=True)
     step_sessions: float = field(default=1.0, kw_only=True)
+    weight_bytes: int = field(default=0, kw_only=True)
+    _cold: ColdSteps = field(default_factory=ColdSteps, init=False)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
@@ -62,14 +64,16 @@ class RunnerCounters:
     def begin_step(self, tokens: int, context_tokens: int = 0) -> None:
         """`tokens`: prompt tokens or draft tokens of the step; 0 for a step that only samples. It attends to `context_tokens`."""
         self._busy_context_tokens = context_tokens
-        self.busy_tokens, self.busy_since = tokens, self.clock()
+        self._cold.begin(now := self.clock())
+        self.busy_tokens, self.busy_since = tokens, now
         self._computing_since = self.timer()
 
-    def end_step(self, *, decode: bool) -> None:
+    def end_step(self, *, decode: bool, reads_all_weights: bool = True) -> None:
         """The current step has passed this stage."""
         assert self.busy_since is not None
         seconds, computing = self.clock() - self.busy_since, self.timer() - self._computing_since
         tokens = self.busy_tokens
+        self._cold.end(self.busy_since + seconds, counts=reads_all_weights)
         self.be_idle()
         self.steps += 1
         if tokens:
@@ -113,6 +117,10 @@ class RunnerCounters:
     def busy_seconds(self) -> float:
         since = self.busy_since
         return 0.0 if since is None else self.clock() - since
+
+    @property
+    def paging_seconds(self) -> float:
+        return paging_seconds(self.weight_bytes, self.cache_bytes + self.kept_bytes) if self._cold.left else 0.0
 
     @property
     def untimed_steps(self) -> int:

@@ -211,6 +211,7 @@ class EmbedderLoop:
         memory, progress = self._embedder.read_memory(), self._progress
         progress.sessions = len(self._queue.batches)
         progress.active_bytes, progress.peak_engine_bytes = memory.active, memory.peak
+        progress.weight_bytes = memory.active
 
 
 def _fail(channel: Channel, session_id: SessionId, error: MeshinferError) -> None:

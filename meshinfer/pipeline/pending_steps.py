@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.pipeline.step_timeout import FACTOR, UNKNOWN_SECONDS, StepTimeout
+from meshinfer.pipeline.step_timeout import FACTOR, UNKNOWN_SECONDS, ColdSteps, StepTimeout
 from meshinfer.wire.steps import StepControl
 
 
@@ -53,9 +53,13 @@ class PendingSteps:
         stages: number of stages.
         later_layers: layers of the later stages for each layer of the first one.
         compile_seconds: how much longer than usual a step may take, because stages compile kernels for it.
+        paging_seconds: the same for the first steps after idling.
     """
 
-    def __init__(self, stages: int, later_layers: float, compile_seconds: float = 0.0) -> None:
+    def __init__(
+        self, stages: int, later_layers: float, compile_seconds: float = 0.0, paging_seconds: float = 0.0
+    ) -> None:
+        self._cold, self._paging_seconds = ColdSteps(), paging_seconds
         self._stages, self._later_layers, self._compile_seconds = stages, later_layers, compile_seconds
         self.timeout = StepTimeout(stages)
         self._steps: deque[PendingStep] = deque()
@@ -73,6 +77,7 @@ class PendingSteps:
     def issue(self, control: StepControl, now: float) -> PendingStep:
         """Number the next step."""
         self._issued += 1
+        self._cold.begin(now)
         pending = PendingStep(self._issued, control, now, now, tells_time=not self._steps)
         pending.follows_chunk = any(other.chunk_tokens for other in self._steps)
         if pending.is_decode:
@@ -108,6 +113,7 @@ class PendingSteps:
             raise ProtocolError(f"an answer to step {step}", expected=f"one to the oldest step in flight: {oldest}")
         pending = self._steps.popleft()
         control = pending.control
+        self._cold.end(now, counts=control.samples)
         # Exclude cache lookups, resume steps and speculative steps from the timeout's averages.
         if control.cache and not (
             control.recalls or control.parts or control.has_draft_tokens or pending.is_overlooked
@@ -140,6 +146,7 @@ class PendingSteps:
             allowed = control.restore.most_seconds + UNKNOWN_SECONDS
         # No average predicts a step that copies a long KV cache, but the first stage had to copy its part as well.
         allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))
+        allowed += self._paging_seconds if self._cold.left else 0.0
         return oldest.step, max(oldest.sent_at, self._answered_at), allowed + self._compile_seconds
 
     def wait_again(self, now: float) -> None:

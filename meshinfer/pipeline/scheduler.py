@@ -84,7 +84,9 @@ class Scheduler:
         self._shares = FairShare()
         self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
         later_layers = placement.layer_count / placement.seats[0].end - 1
-        self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds)
+        self._pending = PendingSteps(
+            self._stages, later_layers, self._in_flight.compile_seconds, self._in_flight.paging_seconds
+        )
         self._reported_at = 0.0
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None

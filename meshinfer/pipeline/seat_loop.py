@@ -138,6 +138,7 @@ class SeatLoop:
         self._stepper = stepper
         self._mailbox = mailbox
         self._progress = progress
+        progress.weight_bytes = load.weight_bytes
         self._tell = tell
         stages, own = load.placement.stages, load.seat_index
         index, last = load.placement.stage_of(own), len(stages) - 1
@@ -448,7 +449,7 @@ class SeatLoop:
                     send_record(channel, record)
         self._stepper.record()
         is_decode = control.samples and not control.has_draft_tokens and self._stepper.computes(control)
-        self._progress.end_step(decode=is_decode)
+        self._progress.end_step(decode=is_decode, reads_all_weights=control.samples)
         if control.restore and not control.restore.collects:
             self._read_from_disk(control.restore)
         if self._stepper.writer:

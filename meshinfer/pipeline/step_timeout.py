@@ -16,6 +16,7 @@ may take up to ten times as long.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 FACTOR = 5.0
@@ -42,6 +43,34 @@ SHORT_CONTEXT_TOKENS = 1024
 """Up to this context, attention is a small part of a step."""
 LEAST_CHUNK_TOKENS = 8
 """A shorter chunk may take as long as one of this size: both read all weights."""
+COLD_SECONDS = 10.0
+"""After so long without a step, the system may have paged out weights and KV caches."""
+COLD_STEPS = 16
+"""They are back after this many steps that sample: a prefill reads no LM head, and a short one only some experts."""
+PAGING_BYTES_PER_SECOND = 80e6
+"""A slow disk: 250 s for 20 GB. Lowering it delays the detection of a cold step that hangs."""
+SMALL_WEIGHT_BYTES = 300e6
+"""Smaller weights get no time for paging, because loading them again costs as little as waiting."""
+
+
+def paging_seconds(weight_bytes: int, cache_bytes: int) -> float:
+    """How much longer than usual a cold step may take."""
+    return (weight_bytes + cache_bytes) / PAGING_BYTES_PER_SECOND if weight_bytes > SMALL_WEIGHT_BYTES else 0.0
+
+
+@dataclass(slots=True)
+class ColdSteps:
+    """Counts down the first steps after a start or after idling."""
+
+    left: int = 0
+    _ended_at: float = -math.inf
+
+    def begin(self, now: float) -> None:
+        if now - self._ended_at >= COLD_SECONDS:
+            self.left = COLD_STEPS
+
+    def end(self, now: float, *, counts: bool) -> None:
+        self._ended_at, self.left = now, max(0, self.left - counts)
 
 
 def context_factor(context_tokens: float, measured_tokens: float) -> float:

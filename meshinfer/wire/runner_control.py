@@ -34,6 +34,8 @@ class StepsInFlight:
     """All seats can roll back recurrent states and sliding windows, for speculative decoding."""
     chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """The most `NodeCard.gpu_interruptions` among the seats."""
+    paging_seconds: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    """`Heartbeat.paging_seconds` of all stages together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,8 @@ class LoadSeat:
     """The directory of the node's prefix cache on disk. Empty: it has none."""
     is_standby: bool = False
     """No channels will be opened before a `Rebind`. The runner warms up meanwhile."""
+    weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    """Of its stage, with all tensor ranks."""
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""
@@ -256,6 +260,8 @@ class Heartbeat:
     """The sessions during the steps of `step_seconds`, smoothed alike. A batch stays in that time after it has ended."""
     untimed_steps: Annotated[int, at_least(0)] = 0
     """The part of `steps` that is not in `step_seconds`, such as prefill chunks."""
+    paging_seconds: Annotated[float, finite(0)] = 0.0
+    """How much longer the current step may take, because its memory may have been paged out while it idled."""
 
     @property
     def timed_steps(self) -> int:

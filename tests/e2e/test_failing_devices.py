@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -46,6 +47,23 @@ WATCHDOG = """
         PipelineStage._compute, PipelineStage.step = compute, interrupt_long_steps
 """
 """Continues `FAILING_MLX`."""
+PAGING = """
+import os, time
+from meshinfer.pipeline import counters, step_timeout
+
+step_timeout.COLD_SECONDS = step_timeout.SMALL_WEIGHT_BYTES = 0
+step_timeout.PAGING_BYTES_PER_SECOND = 6e6
+
+def begin_late(self, *step, begin=counters.RunnerCounters.begin_step):
+    begin(self, *step)
+    if self.tokens and os.path.exists(file := os.environ["DELAY_FILE"]):
+        seconds = float(open(file).read())
+        os.remove(file)
+        time.sleep(seconds)
+
+counters.RunnerCounters.begin_step = begin_late
+"""
+"""Every step is cold, and half of the small model may page for about 10 s. The last stage waits once."""
 NO_PROBES = (Path(__file__).with_name("without_probes") / "sitecustomize.py").read_text()
 
 
@@ -163,3 +181,19 @@ def test_both_gpus_of_a_split_model_fail_on_wifi_behind_a_firewall(
         assert placed.status_code == 201, placed.text
         survives_a_failover(agents[0])
         assert not any(map(offers_gpu, agents))
+
+
+@pytest.mark.slow
+def test_a_cold_stage_may_be_slow_but_may_not_hang(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "sitecustomize.py").write_text(NO_PROBES + PAGING)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("DELAY_FILE", str(delay := tmp_path / "delay"))
+    with local_mesh(tmp_path, model_store, ("a", "b"), "--engine", "mlx") as mesh:
+        url = mesh.agents["a"].url
+        split = {"model_id": MODEL, "layers": [f"{agent.node_id}=15" for agent in mesh.agents.values()]}
+        assert HTTP.post(f"{url}/instance", json=split, timeout=PLACE_SECONDS).status_code == 201
+        ask(url, FRANCE)
+        for seconds, is_repaired in ((7, False), (3600, True)):
+            delay.write_text(str(seconds))
+            assert "Paris" in ask(url, FRANCE)
+            assert (delay.exists(), instances(url)[0]["epoch"] > 1) == (False, is_repaired)

@@ -159,7 +159,7 @@ class MlxSums:
             self._check()
         except PipelineBroken as error:
             return error.reason
-        allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * usual
+        allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * usual + self._progress.paging_seconds
         return f"a step did not end within {allowed:.0f} s" if seconds >= allowed else ""
 
 

@@ -95,4 +95,4 @@ class HeldRunner:
         beat = self.heartbeat
         if beat is None or beat.restoring_bytes or self.seat.offload.disk_expert_layers:
             return False
-        return beat.busy_seconds >= seconds
+        return beat.busy_seconds >= seconds + beat.paging_seconds

@@ -143,13 +143,14 @@ class RunnerProgress:
             return replace(self, heard_at=now, silent_looks=0)
         gap = now - self.heard_at if self.heard_at else 0.0
         stuck_beats = self.stuck_beats if is_late(gap) else self.stuck_beats + 1
+        allowed_seconds = _allowed_seconds(message) + self.compile_seconds + message.paging_seconds
         waits = message.sessions > 0 and not message.busy_seconds and message.steps == self.steps
         return replace(
             self,
             heard_at=now,
             silent_looks=0,
             longest_gap_seconds=max(min(gap, LONGEST_GAP_SECONDS), GAP_FADES * self.longest_gap_seconds),
-            stuck_beats=stuck_beats if message.busy_seconds > _allowed_seconds(message) + self.compile_seconds else 0,
+            stuck_beats=stuck_beats if message.busy_seconds > allowed_seconds else 0,
             steps=message.steps,
             is_encoding=message.is_encoding,
             waits_since=min(self.waits_since, now) if waits else math.inf,

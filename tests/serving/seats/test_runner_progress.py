@@ -7,7 +7,8 @@ import pytest
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
 from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
-from meshinfer.pipeline.step_timeout import FLOOR_SECONDS
+from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.step_timeout import COLD_STEPS, FLOOR_SECONDS
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.ledger import EndRunner, RebindRunner, SeatLedger, StartRunner
@@ -439,4 +440,32 @@ def test_a_restore_from_disk_may_take_seconds_for_each_block(
     for number in range(2 * STUCK_BEATS):
         book.runner_said(KEY, replace(beat(block_seconds), restoring_bytes=2000 * MIB), HEARTBEAT_SECONDS * number)
         book.look_at_runners(HEARTBEAT_SECONDS * number)
+    assert states(book) == [state]
+
+
+@pytest.mark.parametrize(
+    ("gigabytes", "idle_seconds", "step_seconds", "state"),
+    [
+        (20, 600, 60, "ready"),
+        (150, 600, 1500, "ready"),
+        (20, 600, 260, "failed"),
+        (20, 1, 1, "failed"),
+        (0.2, 600, 1, "failed"),
+    ],
+)
+def test_only_large_idle_weights_get_time_to_page_in(
+    book: SeatLedger, gigabytes: float, idle_seconds: float, step_seconds: float, state: str
+) -> None:
+    now = 0.0
+    counters = RunnerCounters(clock=lambda: now, weight_bytes=int(gigabytes * 1e9))
+    for _ in range(COLD_STEPS):
+        counters.begin_step(0)
+        now += 0.02
+        counters.end_step(decode=True)
+    now += idle_seconds
+    counters.begin_step(0)
+    now += step_seconds
+    for _ in range(STUCK_BEATS + 1):
+        now += HEARTBEAT_SECONDS
+        book.runner_said(KEY, counters.heartbeat_with(0, 0), now)
     assert states(book) == [state]

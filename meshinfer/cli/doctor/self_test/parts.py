@@ -3,6 +3,7 @@
 device, model   the compute device; a model of a size that suits it is written and pulled
 speed           the model on one agent, measured as by `meshinfer bench`; then mlx-lm's own generation
 unsplit         greedy and seeded requests: alone, then two at once that fill the KV cache; the runner's peak memory
+after idling    on a GPU: a long prompt after a pause, in which macOS would unwire the weights
 tensor          the same on two agents that share every layer
 pipeline        the same on two agents with half of the layers each
 failover        the second agent is killed in the middle of a seeded response
@@ -51,6 +52,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_tokens,
 )
 from meshinfer.models.engine_jobs import engine_command
+from meshinfer.pipeline.step_timeout import COLD_SECONDS
 from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.system.cpu import usable_cores
@@ -140,6 +142,7 @@ class SelfTest:
             ("speed", "measuring speed", self._measure_speed),
             ("mlx-lm speed", "measuring mlx-lm's speed", self._measure_mlx_lm),
             ("unsplit", "generating on one node", partial(self._generate, "unsplit")),
+            ("after idling", "generating after a pause", self._generate_after_idling),
             ("tensor", "generating with tensor parallelism", partial(self._generate, "tensor")),
             ("pipeline", "generating with pipeline parallelism", partial(self._generate, "pipeline")),
             ("failover", "killing a node in the middle of a response", self._fail_over),
@@ -251,6 +254,20 @@ class SelfTest:
             promised = terms["need_bytes"], terms["need_bytes"] - terms["overhead_bytes"]
             peaks = runner["peak_engine_bytes"], runner["peak_process_bytes"]
             self._memory.append((form, RunnerMemory(name, *promised, *peaks)))
+
+    def _generate_after_idling(self) -> None:
+        if self._kind == "cpu":
+            return
+        bench, plan = self._load("unsplit")
+        url, seconds = bench.agent.url, list[float]()
+        before = get(url, "", "/instance")["instances"]
+        for seed, pause_seconds in enumerate((0.0, 1.5 * COLD_SECONDS), 100):
+            time.sleep(pause_seconds)
+            began = time.monotonic()
+            _complete(url, Request("greedy", self._prompt(self._size.context_tokens - 8, seed), 1))
+            seconds.append(time.monotonic() - began)
+        check_undisturbed(plan["placement"], before, get(url, "", "/instance")["instances"])
+        self.machine["after idling"] = f"first token in {seconds[1]:.2f} s; {seconds[0]:.2f} s without a pause"
 
     def _fail_over(self) -> None:
         url, victim = self._load("pipeline")[0].agent.url, self._agents[_SECOND]
