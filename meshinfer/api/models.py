@@ -22,7 +22,7 @@ from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import KNOWN, not_in_mesh
+from meshinfer.models.catalogue import KNOWN, not_in_mesh, suggested_model
 
 _Fact = TypeVar("_Fact")
 
@@ -105,6 +105,7 @@ class ModelsApi(Endpoints):
         held, names = self._backend.models(), names_in(self._backend)
         facts = await self._facts(held)
         away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
+        suggested = {} if held else {"suggested": suggested_model(self._backend.topology().nodes)}
         transfers = [
             {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
             for card in self._backend.topology().nodes
@@ -120,6 +121,7 @@ class ModelsApi(Endpoints):
                 "transfers": transfers,
                 **({"away": away} if away else {}),
                 "known": [asdict(model) for model in KNOWN],
+                **suggested,
                 # OpenAI's list is for clients with a base URL that lacks the `/v1`.
                 **self._page(held, facts, names),
             }

@@ -23,7 +23,7 @@ from meshinfer.cli.settings import memory_shortage
 from meshinfer.cli.settings_file import store
 from meshinfer.cli.terminal import Steps, err, with_home
 from meshinfer.cli.up_options import UpOptions, with_up_options
-from meshinfer.cli.up_output import log, log_to_stderr, show_started
+from meshinfer.cli.up_output import FirstModel, log, log_to_stderr, show_started
 from meshinfer.config import Settings
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
@@ -91,7 +91,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
     from meshinfer.agent import run_agent
     from meshinfer.api.admin.notices import News
 
-    news = News()
+    news, first_model = News(), FirstModel()
 
     def show(started: Started) -> None:
         nonlocal news
@@ -101,7 +101,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
         show_started(started, settings, as_json=as_json)
 
     def tell(topology: Topology, left: frozenset[NodeId]) -> None:
-        for sentence in news.update(topology, left, trio.current_time()):
+        for sentence in (*news.update(topology, left, trio.current_time()), *first_model.update(topology, news.own)):
             log.info("%s", sentence)
 
     async def run() -> None:

@@ -20,6 +20,7 @@ from meshinfer.config import Settings
 
 if TYPE_CHECKING:
     from meshinfer.agent import Started
+    from meshinfer.topology.graph import Topology
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -113,10 +114,7 @@ def show_started(started: Started, settings: Settings, *, as_json: bool) -> None
     is_local = all(each.startswith(("127.", "[::1]")) for each in addresses)
     purpose = "  this machine only: it has no network" if is_local and not settings.loopback else "  for --peer"
     table.add_row(Text("Address", style="dim"), Text.assemble(", ".join(addresses), (purpose, "dim")))
-    table.add_row(
-        Text("Models", style="dim"),
-        ", ".join(started.models) or with_home("none yet: `meshinfer run llama-3.2-1b`", settings.home),
-    )
+    table.add_row(Text("Models", style="dim"), ", ".join(started.models) or "none on this laptop yet")
     option = home_option(settings.home)
     # The join code is only shown on a terminal. Other output may be a log.
     invites = started.key_source == "made" and started.join_code is not None and out.is_terminal
@@ -133,6 +131,37 @@ def show_started(started: Started, settings: Settings, *, as_json: bool) -> None
     out.print()
     commands = f"meshinfer status{option}, meshinfer run MODEL{option}"
     out.print(f"Press Ctrl-C to end this node. In another terminal: {commands}", style="dim", soft_wrap=True)
+
+
+class FirstModel:
+    """Names a model to begin with, on a node that has none. Peers and GPUs appear after the start, and may change it."""
+
+    def __init__(self) -> None:
+        self._mesh: object = None
+        self._said: set[str] = set()
+
+    def update(self, topology: Topology, own: str | None) -> list[str]:
+        """The sentence to log, if there is a new one. Changes of free memory bring none."""
+        from meshinfer.models.catalogue import KNOWN, KNOWN_EMBEDDERS, alias_of, suggested_model
+
+        nodes = topology.nodes
+        before, self._mesh = self._mesh, {(node.node_id, len(node.pools), bool(node.models)) for node in nodes}
+        if self._mesh == before or any(node.models for node in nodes if node.node_id == own):
+            return []
+        embedders = {each.model_id for each in KNOWN_EMBEDDERS}
+        held = [each for node in nodes for each in node.models if each.model_id not in embedders]
+        loaded = [each.model_id for node in nodes for each in node.placements if not each.embedder]
+        if loaded or held:
+            model_id = loaded[0] if loaded else max(held, key=lambda each: each.file_bytes).model_id
+            sentence = f"the mesh has a model: `meshinfer run {alias_of(model_id) or model_id}`"
+        else:
+            alias = suggested_model(nodes)
+            size = next(format_bytes(each.size_bytes) for each in KNOWN if each.alias == alias)
+            sentence = f"a model that suits this mesh: `meshinfer run {alias}` (downloads about {size})"
+        if sentence in self._said:
+            return []
+        self._said.add(sentence)
+        return [sentence]
 
 
 def print_sign_in_link(api_url: str, api_key: str) -> None:

@@ -28,6 +28,7 @@ from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.engines import BOTH, LLAMA_ALONE, MLX_ALONE
 from meshinfer.planning.model_form import GGUF_FORM, MLX_FORM, ModelForm
+from meshinfer.topology.card import NodeCard
 
 NAMED_MODELS = 8
 """Limit for the model names in an error message."""
@@ -110,6 +111,39 @@ _FORM_BY_ID = {
 def held_as(model_id: str, held: Collection[str]) -> ModelId | None:
     """The id under which this model is among `held`; None if it is not."""
     return next((ModelId(each) for each in _spellings(model_id) if each in held), None)
+
+
+_SUGGESTED = {
+    "gpt-oss-120b": 3.0e9,
+    "qwen3.6-35b-a3b": 1.8e9,
+    "gemma-4-26b-a4b": 2.4e9,
+    "gpt-oss-20b": 2.4e9,
+    "qwen3.5-9b": 5.0e9,
+    "qwen3.5-4b": 2.4e9,
+    "lfm2.5-8b-a1b": 0.8e9,
+    "qwen3-4b": 2.3e9,
+    "llama-3.2-1b": 0.7e9,
+}
+"""General models, best first, with the approximate bytes that a token reads."""
+_TOKEN_BYTES_PER_CORE, _CPU_TOKEN_BYTES = 0.4e9, 3.0e9
+"""What a CPU reads for a token at about 10 tokens/s. A GPU is that fast with all of these models."""
+_MEMORY_PER_FILE_BYTE = 1.25
+"""For a KV cache, and for the GGUF form, which can be a tenth larger."""
+
+
+def suggested_model(nodes: Iterable[NodeCard]) -> str:
+    """The alias of the best model that should run at a usable speed. It needs no speed probe, which a new node lacks."""
+    serving = [node for node in nodes if not node.takes_nothing]
+
+    def room_bytes(node: NodeCard, token_bytes: float) -> int:
+        is_fast = not node.is_cpu or token_bytes <= min(_TOKEN_BYTES_PER_CORE * node.cpu_cores, _CPU_TOKEN_BYTES)
+        main_bytes = max(0, node.memory_usable_bytes - node.runner_overhead_bytes) if is_fast else 0
+        return main_bytes + sum(pool.usable_bytes for pool in node.pools)
+
+    for alias, token_bytes in _SUGGESTED.items():
+        if _MEMORY_PER_FILE_BYTE * _BY_NAME[alias].size_bytes <= sum(room_bytes(node, token_bytes) for node in serving):
+            return alias
+    return KNOWN[0].alias
 
 
 def alias_of(model_id: str) -> str:

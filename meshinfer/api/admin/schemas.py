@@ -209,6 +209,7 @@ class CatalogueAnswer(ModelsAnswer):
     known: list[KnownModel]
     away: NotRequired[list[str]]
     names: NotRequired[list[_NameRecord]]
+    suggested: NotRequired[str]
 
 
 class PullAnswer(TypedDict):

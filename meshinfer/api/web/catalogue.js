@@ -35,12 +35,13 @@ function matches(words, text) {
   return plain(words).split(/[\s:]+/).every((word) => plain(text).includes(word));
 }
 
-/** Usable models come first, and among them those that need no download. */
-const rank = ({ problem, fit, program }) => (problem || fit.lacking ? 2 : program ? 0 : 1);
+/** Usable models come first, and among them those that need no download, then the suggested one. */
+const rank = ({ problem, fit, program, isSuggested }) => (problem || fit.lacking ? 3 : program ? 0 : isSuggested ? 1 : 2);
 
 export function Catalogue() {
   const live = useLive();
   const [known, setKnown] = useState([]);
+  const [suggested, setSuggested] = useState(); // a short name, while the mesh has no model
   const [forms, setForms] = useState({}); // by short name, the form that a pull takes
   const [found, setFound] = useState([]); // in the stores of other programs
   const [words, setWords] = useState("");
@@ -48,7 +49,6 @@ export function Catalogue() {
   const getting = useAction();
   useEffect(() => {
     if (live.connection !== "open") return;
-    listing.run(async () => setKnown((await call("GET", "models")).known));
     call("GET", "models/found").then(
       (answer) => setFound(answer.found.map((one) => ({ ...one, alias: one.name, about: `already here, in ${one.program}` }))),
       () => {}, // the catalogue does not depend on it
@@ -60,6 +60,11 @@ export function Catalogue() {
   const meshState = JSON.stringify([live.connection, nodes, Object.keys(live.models), unfinishedPulls(live)]);
   useEffect(() => {
     if (live.connection !== "open") return undefined;
+    listing.run(async () => {
+      const answer = await call("GET", "models");
+      setKnown(answer.known);
+      setSuggested(answer.suggested);
+    });
     const asking = new AbortController();
     call("GET", "models/forms", undefined, asking.signal).then(
       (answer) => setForms(Object.fromEntries(answer.forms.map((one) => [one.alias, one]))),
@@ -69,7 +74,7 @@ export function Catalogue() {
   }, [meshState]);
 
   const name = words.trim();
-  const inForms = known.map((one) => ({ ...one, ...forms[one.alias] }));
+  const inForms = known.map((one) => ({ ...one, ...forms[one.alias], isSuggested: one.alias === suggested }));
   const offers = [...found, ...inForms.filter((one) => !found.some(({ model_id: id }) => id === one.model_id))]
     .filter((one) => !live.models[one.model_id] && matches(name, `${one.alias} ${one.model_id} ${one.about}`))
     .map((one) => ({ ...one, fit: estimateFit(one.size_bytes, live) }))
@@ -123,7 +128,7 @@ function Offer({ model, live }) {
     </li>`;
   }
   return html`<li class=${lacking ? "unusable" : null}>
-    <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint" title=${model.note}>${model.about}${model.form === "gguf" && "; as GGUF"}${remedy && said(remedy)}</p></div>
+    <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint" title=${model.note}>${model.isSuggested && "Suggested for this mesh: "}${model.about}${model.form === "gguf" && "; as GGUF"}${remedy && said(remedy)}</p></div>
     <span class=${`tag ${lacking ? "" : "good"}`}>${lacking ? `Needs ${bytes(lacking)} more memory` : `Fits ${ids.length > 1 ? "across" : "on"} ${where}`}</span>
     <div class="row get">
       ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}

@@ -34,13 +34,15 @@ export function Connect({ id }) {
   const [shell, setShell] = useState(navigator.userAgent.includes("Windows") ? "powershell" : "sh");
   const [ownKey, setOwnKey] = useState(typed.key);
   const [listed, setListed] = useState({}); // the entries of /v1/models, by id
+  const [suggested, setSuggested] = useState();
   useEffect(() => {
+    if (ids.length === 0) call("GET", "models").then((answer) => setSuggested(answer.suggested), () => {});
     call("GET", "v1/models").then(
       ({ data }) => setListed(Object.fromEntries(data.map((one) => [one.id, one]))),
       () => {}, // the lines work with the usual one
     );
   }, [ids.join()]);
-  const model = chosen || usualModel(models, instances) || "llama-3.2-1b";
+  const model = chosen || usualModel(models, instances) || suggested || "MODEL";
   const address = new URL(".", location.href).href.replace(/\/$/, "");
   const context = listed[model]?.context_length ?? USUAL_AGENT_CONTEXT;
   const key = keyNeeded ? ownKey || "YOUR_API_KEY" : "unused";
