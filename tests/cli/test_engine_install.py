@@ -24,6 +24,7 @@ from meshinfer.base.errors import MissingExtra
 from meshinfer.cli.app import app
 from meshinfer.cli.engine import extras as offer
 from meshinfer.cli.engine import install, wheels
+from meshinfer.cli.engine.install import compile_progress
 from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
@@ -413,3 +414,9 @@ def test_a_build_without_mtmd_is_replaced(index: Index, installed, monkeypatch, 
     monkeypatch.setattr(install, "free_libraries", list)
     assert run().exit_code == 0
     assert installed == [LlamaBackend.CUDA] * installs
+
+
+def test_a_compile_shows_the_time_left_once_it_can_be_estimated():
+    assert compile_progress(0.2, 10) == "20 % after 10 s"
+    assert compile_progress(0.0, 120) == "0 % after 2 min"
+    assert compile_progress(0.2, 120) == "20 % after 2 min, about 8 min left"

@@ -6,6 +6,7 @@ Vulkan's wheel without a GPU. What is installed stays until another build has pa
 
 from __future__ import annotations
 
+import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from importlib import metadata
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.base.units import format_wait
 from meshinfer.cli.engine import wheels
 from meshinfer.cli.progress import bars
 from meshinfer.cli.terminal import Steps, err, printable
@@ -212,7 +214,7 @@ def _fetched(index: str, folder: str) -> Path:
 def _compiled(backend: LlamaBackend) -> Path:
     if wheel := wheels.compiled_wheel(backend):
         return wheel
-    duration = "about five minutes" if backend is LlamaBackend.CPU else "ten minutes or more"
+    duration = "5 to 20 minutes" if backend is LlamaBackend.CPU else "from ten minutes to hours"
     with _compiling(backend, backend, duration) as report:
         return wheels.build_wheel(backend, report)
 
@@ -220,14 +222,25 @@ def _compiled(backend: LlamaBackend) -> Path:
 @contextmanager
 def _compiling(backend: LlamaBackend, title: str, duration: str) -> Generator[wheels.OnProgress]:
     with Steps() as steps:
+        began, due = time.monotonic(), 0.0
 
         def report(done: int, total: int) -> None:
-            step = 1 if err.can_redraw else 10
-            steps.tell(f"compiling llama.cpp for {title}: {100 * done // max(total, 1) // step * step} %")
+            nonlocal due
+            if (seconds := time.monotonic() - began) >= due:
+                due = seconds + (1 if err.can_redraw else 30)
+                steps.tell(f"compiling llama.cpp for {title}: {compile_progress(done / max(total, 1), seconds)}")
 
         if not missing_tool(backend):
             steps.tell(f"compiling llama.cpp for {title}, once; it takes {duration} …")
         yield report
+
+
+def compile_progress(share: float, seconds: float) -> str:
+    """How far a build is after `seconds`. Its first files are small, so the first minute predicts nothing."""
+    text = f"{int(100 * share)} % after {format_wait(seconds)}"
+    if seconds < 60 or not 0 < share < 1:
+        return text
+    return f"{text}, about {format_wait(seconds * (1 - share) / share)} left"
 
 
 def _remedy(backend: LlamaBackend) -> str:

@@ -61,7 +61,7 @@ OnProgress = Callable[[int, int], None]
 
 _INDEX_SECONDS = 10.0
 _COMPILE_SECONDS = 6 * 3600.0
-"""The CPU backend takes 8 minutes of one core; CUDA's kernels can take hours on a laptop."""
+"""The CPU backend takes 8 to 18 minutes of one core; CUDA's kernels can take hours on a laptop."""
 _COMPILER_BYTES = 2 * GIB
 _LOAD_SECONDS = 120.0
 _HOOK = "set(LLAMA_BUILD_COMMON OFF)\n"
@@ -229,9 +229,11 @@ def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: OnProgress
     options = ["--verbose", "--no-deps", "--no-cache-dir", f"--no-binary={LLAMA_PACKAGE}", f"--wheel-dir={scratch}"]
     command = [*pip_command(), "wheel", *options, "--requirement", str(requirement)]
     with log.open("wb") as output, log.open("rb") as written:
+        steps: list[tuple[bytes, bytes, bytes]] = []
 
         def look() -> None:
-            if steps := _STEP.findall(written.read()):
+            steps.extend(_STEP.findall(written.read()))
+            if steps:  # also without a new one: a single file can take minutes
                 done, total, percent = steps[-1]
                 report(int(done or percent), int(total or 100))
 
