@@ -42,6 +42,7 @@ from meshinfer.pipeline.rolling_snapshots import RollingSnapshots
 from meshinfer.pipeline.snapshots import tokens_to_snapshot
 from meshinfer.pipeline.speculative import Drafting, DraftSource
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.step_timeout import paging_seconds
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.images import with_placeholders
@@ -84,9 +85,9 @@ class Scheduler:
         self._shares = FairShare()
         self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
         later_layers = placement.layer_count / placement.seats[0].end - 1
-        self._pending = PendingSteps(
-            self._stages, later_layers, self._in_flight.compile_seconds, self._in_flight.paging_seconds
-        )
+        weight_bytes = self._in_flight.weight_bytes
+        cold_seconds = paging_seconds(weight_bytes, cache_bytes=weight_bytes)  # a full KV pool is seldom larger
+        self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds)
         self._reported_at = 0.0
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None

@@ -34,8 +34,8 @@ class StepsInFlight:
     """All seats can roll back recurrent states and sliding windows, for speculative decoding."""
     chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """The most `NodeCard.gpu_interruptions` among the seats."""
-    paging_seconds: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
-    """`Heartbeat.paging_seconds` of all stages together."""
+    weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    """Of all stages together. The first steps after idling may have to page them in."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from meshinfer.pipeline.step_timeout import paging_seconds
 from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
 from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import predict_placement
@@ -85,13 +84,12 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
     rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
-    weight_bytes = held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic)
     return StepsInFlight(
         micro_batches,
         predicted.chunks_in_flight,
         fuses,
         compile_seconds,
         rolls_back=rolls_back,
-        paging_seconds=paging_seconds(weight_bytes, cache_bytes=weight_bytes),  # a full KV pool is seldom larger
+        weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),
     )

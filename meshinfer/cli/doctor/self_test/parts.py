@@ -52,7 +52,6 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_tokens,
 )
 from meshinfer.models.engine_jobs import engine_command
-from meshinfer.pipeline.step_timeout import COLD_SECONDS
 from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.system.cpu import usable_cores
@@ -76,6 +75,8 @@ _PLAN_SECONDS = 20.0
 _HEARTBEAT_SECONDS = 0.6
 """Two heartbeats of a runner, which carry its peaks."""
 _POLL_SECONDS = 0.2
+_IDLE_SECONDS = 15.0
+"""More than `pipeline.step_timeout.COLD_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +262,7 @@ class SelfTest:
         bench, plan = self._load("unsplit")
         url, seconds = bench.agent.url, list[float]()
         before = get(url, "", "/instance")["instances"]
-        for seed, pause_seconds in enumerate((0.0, 1.5 * COLD_SECONDS), 100):
+        for seed, pause_seconds in enumerate((0.0, _IDLE_SECONDS), 100):
             time.sleep(pause_seconds)
             began = time.monotonic()
             _complete(url, Request("greedy", self._prompt(self._size.context_tokens - 8, seed), 1))
