@@ -214,7 +214,7 @@ class Settings:
     """Time limit for a whole request, including placing and loading the model. 0: none."""
     request_stall_seconds: float = field(default=600.0, kw_only=True)
     """A request fails after this time without progress. Loading, prefill, tokens, and the work of requests that it waits for
-    count as progress. 0: never."""
+    count as progress. It grows for models above 40 GB. 0: never."""
     node_wait_seconds: float = _setting(600.0, kw_only=True, name="node_wait", zero_means="never wait")
     """How long a response waits for a laptop that its model needs, and how long this node keeps its layers for that. 0: never."""
     peers: tuple[str, ...] = _setting(

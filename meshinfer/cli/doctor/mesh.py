@@ -141,7 +141,14 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
 
 def _models(sections: Mapping[str, Any]) -> list[Finding]:
     if not sections["models"]:
-        return [Finding("models", "no node has a model", "get one with `meshinfer models pull llama-3.2-1b`", "notice")]
+        return [
+            Finding(
+                "models",
+                "no node has a model",
+                "get one with `meshinfer models pull NAME`; `meshinfer models list` lists them",
+                "notice",
+            )
+        ]
     awaited = {model: one["name"] for one in sections["members"].values() for model in one.get("awaited_by", ())}
     waiting = [Finding("models", f"{model} is waiting for {name}", state="bad") for model, name in awaited.items()]
     return waiting + [

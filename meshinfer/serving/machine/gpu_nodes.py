@@ -16,6 +16,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -206,6 +207,7 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
     order = pack((asdict(settings), asdict(further), logging.getLogger("meshinfer").getEffectiveLevel()))
     environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
     pause, longest = RESTART_SECONDS
+    failure = partial(DeviceTrials(further.main_home).failure, mlx_device(further.gpu))
     while not leaving.is_set():
         began = trio.current_time()
         try:
@@ -213,9 +215,12 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
         except OSError as error:
             log.warning("%s: %s", settings.name, error)
             code = 1
+        if failure():
+            while failure() and not leaving.is_set():  # until the ban expires, or a user lifts it
+                with trio.move_on_after(longest):
+                    await leaving.wait()
+            continue
         if code == 0 or leaving.is_set():  # it has left on purpose, such as on a low battery
-            return
-        if DeviceTrials(further.main_home).failure(mlx_device(further.gpu)):
             return
         if trio.current_time() > began + longest:
             pause = RESTART_SECONDS[0]

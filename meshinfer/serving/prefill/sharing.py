@@ -250,7 +250,8 @@ class SharedPrefill:
         restore_seconds = (
             card.cache_bytes(0, card.layer_count, start, 1, arithmetic=False) / _SLOWEST_RESTORE_BYTES_PER_SECOND
         )
-        plan = replace(plan, chunk_tokens=chunk_tokens)
+        halvings = max(each.gpu_interruptions for each in query.topology.nodes)
+        plan = replace(plan, chunk_tokens=max(chunk_tokens >> halvings, min(chunk_tokens, 32)))
         return PrefillFlow(stages.session_id, plan, range(start, end), snapshots, trio.current_time(), restore_seconds)
 
 

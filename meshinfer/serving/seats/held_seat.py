@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.serving.instances import AHEAD, Instance
 from meshinfer.serving.seats.runner_facts import RunnerFacts, SeatUsage
-from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, offload_seconds
+from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, SLOWEST_BYTES_PER_SECOND, offload_seconds
 from meshinfer.serving.seats.seat_states import NEXT_ROLE, NEXT_STATE, ROLES, RoleTraits, SeatEvent, SeatRole
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.devices import MAIN_POOL
@@ -244,6 +244,8 @@ class HeldSeat:
             )
         if self.makes_progress:
             seconds = stall_seconds + self.extra_seconds
+            if self.runner.phase == "loading":  # a layer may have several GB
+                seconds = max(seconds, self.runner.watch.next_bytes / SLOWEST_BYTES_PER_SECOND)
             why = f"no progress for {seconds:.0f} s while {self.state}"
             yield self.runner.last_progress_at + seconds, SeatVerdict("fail", why)
 

@@ -51,6 +51,8 @@ READY_SECONDS = 1.0
 EMBEDDINGS_PER_REQUEST = 16
 """This many requests for embeddings may be in flight for each of `request_queue_limit`. Some clients send one for each chunk of a
 document, all at once."""
+_USUAL_STALL_BYTES = 40e9
+"""A cold step pages in this much within the default `request_stall_seconds`. Larger models get more time."""
 _ASK_ANOTHER_NODE = "try again at another node"
 
 
@@ -176,7 +178,7 @@ class Sessions:
         scope = self._running[request.session_id] = trio.CancelScope()
         self._embedding += 1
         try:
-            with self._limits(scope, settings.request_deadline_seconds) as progressed:
+            with self._limits(scope, request.model_id, settings.request_deadline_seconds) as progressed:
                 return await self._embeddings.embed(request, progressed)
         finally:
             self._embedding -= 1
@@ -216,7 +218,7 @@ class Sessions:
     ) -> None:
         error: MeshinferError | None = None
         try:
-            with self._limits(scope, request.deadline_seconds) as progressed:
+            with self._limits(scope, request.model_id, request.deadline_seconds) as progressed:
                 parts = self._this_node, self._planner, self._channels, self._routing.warm
                 await kind(request, events, *parts, progressed, self._waits, self._routing, self._sharing).run()
         except MeshinferError as failure:
@@ -228,9 +230,15 @@ class Sessions:
         events.end(error)
 
     @contextmanager
-    def _limits(self, scope: trio.CancelScope, deadline_seconds: float) -> Generator[Callable[[], None]]:
+    def _limits(
+        self, scope: trio.CancelScope, model_id: ModelId, deadline_seconds: float
+    ) -> Generator[Callable[[], None]]:
         """Ends a request with an error at its time limits, or when `scope` is cancelled. Yields a function to report progress."""
         stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
+        held = (
+            each for node in self._this_node.mesh.topology().nodes for each in node.models if each.model_id == model_id
+        )
+        stall_seconds *= max([1.0, *(each.file_bytes / _USUAL_STALL_BYTES for each in held)])
         total = trio.move_on_after(deadline_seconds or math.inf)
         stall = trio.move_on_after(stall_seconds)
 
