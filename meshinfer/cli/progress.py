@@ -72,6 +72,8 @@ def transfer_text(transfer: dict[str, Any]) -> str:
     if not total:
         return str(transfer["step"])
     text = f"{done / total:.0%} of {format_bytes(total)}"
+    if transfer.get("step", "").startswith("waiting"):
+        return f"{text}, {printable(transfer['step'])}"
     return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
 
 

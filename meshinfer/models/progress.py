@@ -33,6 +33,8 @@ RATE_SECONDS = 5.0
 NOTE_SECONDS = 1.0
 FRESH_SECONDS = 10.0
 """A pull also rewrites its progress file while it hashes or waits for the hub."""
+OUTAGE_SECONDS = 24 * 3600.0
+"""How long a download that is under way waits for its server. Only pauses count, so a suspend uses none of it."""
 _FILE = "progress"
 _RATE_FILE = ".download-rate"
 """In the directory of the model store: bytes per second, as text."""

@@ -82,10 +82,11 @@ export function Pull({ model, label, spread, alias }) {
 function Progress({ pull, node, onCancel, stop = "Cancel" }) {
   const { done_bytes: done, total_bytes: total, bytes_per_second: rate } = pull;
   const left = rate > 0 && total > done ? `, ${seconds((total - done) / rate)} left` : "";
+  const pace = pull.step?.startsWith("waiting") ? pull.step : `${bytes(rate)}/s${left}`;
   return html`<div class="transfer">
     <progress value=${total ? done / total : null} aria-label=${pull.step || "Progress"} />
     <div class="row">
-      <span class="grow">${node && `${node}: `}${total ? `${percent(done / total)} · ${bytes(done)} of ${bytes(total)} · ${bytes(rate)}/s${left}` : pull.step || "Starting …"}</span>
+      <span class="grow">${node && `${node}: `}${total ? `${percent(done / total)} · ${bytes(done)} of ${bytes(total)} · ${pace}` : pull.step || "Starting …"}</span>
       <button type="button" class="quiet" onClick=${onCancel}>${stop}</button>
     </div>
   </div>`;

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.units import format_wait
 from meshinfer.cli.engine import wheels
 from meshinfer.cli.progress import bars
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
@@ -37,6 +38,7 @@ from meshinfer.system.llama_builds import (
     this_machine,
     tool_advice,
 )
+from meshinfer.system.power import blocking_sleep_assertion
 
 REQUIREMENTS = ("diskcache>=5.6.1",)
 """What the binding imports beyond meshinfer's own requirements."""
@@ -70,7 +72,8 @@ def install_llama(
     if builds:
         install_requirements()
     ways = _ways(builds, machine, is_chosen=backend is not None)
-    found = _first_working(ways, "" if compiles else index or wheels.INDEX)
+    with blocking_sleep_assertion() if ways and settings_of(home).stay_awake else nullcontext():
+        found = _first_working(ways, "" if compiles else index or wheels.INDEX)
     if found is None:
         if present is not None and present in backends:
             _add_vnni()
@@ -208,7 +211,7 @@ def _first_working(ways: Sequence[_Way], index: str) -> Path | None:
 def _fetched(index: str, folder: str) -> Path:
     what = f"downloading llama.cpp for {folder}"
     with bars() as show:
-        return wheels.fetch_wheel(index, folder, lambda done, total: show(Progress(what, done, total)))
+        return wheels.fetch_wheel(index, folder, lambda done, total: show(Progress(what, done, total)), show)
 
 
 def _compiled(backend: LlamaBackend) -> Path:

@@ -30,8 +30,8 @@ from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
-from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.http_download import download, one_line, open_client
+from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.sources.http_download import download_one, one_line, open_client
 from meshinfer.serving.machine.device_choice import DeviceRules, choose_devices
 from meshinfer.serving.machine.device_trials import HANGS, TRIAL_SECONDS
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice
@@ -121,8 +121,12 @@ class _Links(HTMLParser):
         self.found += [value for name, value in attrs if (tag, name) == ("a", "href") and value]
 
 
-def fetch_wheel(index: str, folder: str, report: OnProgress) -> Path:
+def fetch_wheel(
+    index: str, folder: str, report: OnProgress, on_pause: Callable[[Progress], None] = lambda _: None
+) -> Path:
     """The wheel for this Python from a folder of a simple index (PEP 503). A stopped download continues.
+
+    While it waits for the network, `on_pause` is called instead of `report`.
 
     Raises:
         PeerLost: the index cannot be reached. MeshinferError: it has no such wheel, or the download is damaged.
@@ -132,14 +136,14 @@ def fetch_wheel(index: str, folder: str, report: OnProgress) -> Path:
         if wheel := _cached(directory):
             return wheel
         try:
-            return _download(f"{index.rstrip('/')}/{folder}/{LLAMA_PACKAGE}/", directory, report)
+            return _download(f"{index.rstrip('/')}/{folder}/{LLAMA_PACKAGE}/", directory, report, on_pause)
         except httpx.HTTPStatusError as error:
             raise MeshinferError(f"{error.request.url} answers {error.response.status_code}") from error
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise PeerLost(f"{index} cannot be reached: {one_line(error)}") from error
 
 
-def _download(page_url: str, directory: Path, report: OnProgress) -> Path:
+def _download(page_url: str, directory: Path, report: OnProgress, on_pause: Callable[[Progress], None]) -> Path:
     with open_client() as client:
         page = client.get(page_url, timeout=_INDEX_SECONDS).raise_for_status()
         links = _Links()
@@ -152,7 +156,13 @@ def _download(page_url: str, directory: Path, report: OnProgress) -> Path:
         head = client.head(url)
         size = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
         half = directory / f"{name}.part"
-        download(client, url, half, None, lambda done: report(done, size))
+        download_one(
+            client,
+            url,
+            half,
+            None,
+            lambda done, why: on_pause(Progress(why, done, size)) if why else report(done, size),
+        )
     digest = sha256_of(half, ProgressObserver())
     if (fragment.startswith("sha256=") and fragment != f"sha256={digest}") or not zipfile.is_zipfile(half):
         half.unlink()

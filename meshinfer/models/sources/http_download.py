@@ -21,6 +21,7 @@ import httpx
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.base.units import GIB, MIB
+from meshinfer.models.progress import OUTAGE_SECONDS
 from meshinfer.system.files import remove, resize
 
 SILENCE_SECONDS = 30.0
@@ -30,8 +31,6 @@ TRIES = 5
 server asks for."""
 MAX_PAUSE_SECONDS = 310.0
 """The longest pause that a server may ask for. The windows of the hub's rate limit have 300 s."""
-OUTAGE_SECONDS = 24 * 3600.0
-"""How long a download that is under way waits for its server. Only pauses count, so a suspend uses none of it."""
 MAX_RANGE_BYTES = 16 * GIB
 """Larger files are requested in ranges of this size. The hub returns 400 for a request for a whole file of 400 GB, and its
 limit has been as low as 50 GB."""
@@ -111,7 +110,7 @@ def download(
                     half.write_bytes(b"")
                 else:
                     response.raise_for_status()
-                    _refuse_page(response, half.stem)
+                    _refuse_page(response, half.stem, (size_bytes or have) if have or is_under_way() else 0)
                     size_bytes = size_bytes if size_bytes is not None else _file_size(response)
                     if failures:
                         tell("")
@@ -122,10 +121,10 @@ def download(
                 _receive_blocks(client, url, half, size_bytes, connections, look)
             reason = "it closed the connection early"
         except httpx.HTTPStatusError as error:
-            if error.response.status_code not in BUSY:
+            if error.response.status_code not in BUSY and not (is_under_way() and _is_from_gateway(error.response)):
                 raise
             reason = busy_reason(error.response.status_code)
-        except (httpx.TransportError, PeerLost) as error:
+        except (httpx.TransportError, httpx.TooManyRedirects, PeerLost) as error:
             if not is_under_way():
                 _raise_if_lasting(error)
             reason = error.what if isinstance(error, PeerLost) else one_line(error)
@@ -150,6 +149,27 @@ def download(
     elif half.stat().st_size != size_bytes:
         remove(half)
         raise CorruptModel(f"{url} has more bytes than announced", expected=f"{size_bytes}", do="pull again")
+
+
+def download_one(
+    client: httpx.Client, url: str, half: Path, size_bytes: int | None, look: Callable[[int, str], None]
+) -> None:
+    """`download` for a single file, which is under way from its first byte. `look` also gets the reason for a pause, or ""."""
+    reason = ""
+
+    def tell(text: str) -> None:
+        nonlocal reason
+        reason = text
+
+    download(
+        client,
+        url,
+        half,
+        size_bytes,
+        lambda done: look(done, reason),
+        tell,
+        is_under_way=lambda: half.stat().st_size > 0,
+    )
 
 
 def asked_pause(headers: Mapping[str, str], otherwise: float) -> float:
@@ -179,9 +199,9 @@ def one_line(error: BaseException) -> str:
     return lines[0][:200] if lines else type(error).__name__
 
 
-def _raise_if_lasting(error: httpx.TransportError | PeerLost) -> None:
+def _raise_if_lasting(error: httpx.RequestError | PeerLost) -> None:
     """Raise an error that another request cannot fix."""
-    if isinstance(error, PeerLost | httpx.UnsupportedProtocol | httpx.LocalProtocolError):
+    if isinstance(error, PeerLost | httpx.TooManyRedirects | httpx.UnsupportedProtocol | httpx.LocalProtocolError):
         raise error
     if rejected := rejected_certificate(error):  # after a redirect, the request has another host than the hub
         raise PeerLost(f"{error.request.url.host} cannot be reached: {rejected}", do=TRUST_REMEDY) from error
@@ -203,8 +223,20 @@ def _file_size(response: httpx.Response) -> int | None:
     return int(length) if length.isdecimal() and "Content-Encoding" not in response.headers else None
 
 
-def _refuse_page(response: httpx.Response, name: str) -> None:
-    if response.headers.get("Content-Type", "").casefold().startswith("text/html"):
+def _is_page(response: httpx.Response) -> bool:
+    return response.headers.get("Content-Type", "").casefold().startswith("text/html")
+
+
+def _is_from_gateway(response: httpx.Response) -> bool:
+    """Whether an error may be that of a router, a login page or a CDN. The hub explains its own refusals in headers."""
+    is_explained = "X-Error-Code" in response.headers or "X-Error-Message" in response.headers
+    return response.is_server_error or (_is_page(response) and not is_explained)
+
+
+def _refuse_page(response: httpx.Response, name: str, least_bytes: int) -> None:
+    """A whole file of less than `least_bytes` is another one, and would overwrite what has arrived."""
+    size_bytes = _file_size(response) if response.status_code != 206 else None
+    if _is_page(response) or (size_bytes is not None and size_bytes < least_bytes):
         raise web_page(response.url.host, name)
 
 

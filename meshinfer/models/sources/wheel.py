@@ -34,7 +34,7 @@ from meshinfer.models.formats.gguf import stored_gguf_names
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver, read_chunks
 from meshinfer.models.sources.gguf import derive_files
-from meshinfer.models.sources.http_download import download, one_line, open_client, without_login
+from meshinfer.models.sources.http_download import download_one, one_line, open_client, without_login
 from meshinfer.system.files import move, remove, sizes_below, temporary_directory
 from meshinfer.system.processes import run_watched, without_secrets
 
@@ -186,12 +186,12 @@ def fetch_by_http(wheel: PinnedWheel, file: Path, watch: ProgressObserver) -> No
     try:
         with open_client() as client:
             url = _wheel_url(client, f"{index.rstrip('/')}/{wheel.project}/", wheel)
-            download(
+            download_one(
                 client,
                 url,
                 unfinished,
                 wheel.size_bytes,
-                lambda done: watch(f"downloading {wheel.project}", done, wheel.size_bytes),
+                lambda done, pause: watch(pause or f"downloading {wheel.project}", done, wheel.size_bytes),
             )
     except (httpx.HTTPError, httpx.InvalidURL) as error:
         rejected = rejected_certificate(error)

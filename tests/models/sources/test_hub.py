@@ -367,6 +367,24 @@ def test_a_download_waits_a_day_for_the_network(
     store.verify(REPOSITORY, deep=True)
 
 
+@pytest.mark.parametrize(
+    "replies",
+    [[Reply(200, body=b"no line")], [Reply(511)], [Reply(403, PAGE.headers)], [Reply(302, {"Location": "?"})] * 21],
+)
+def test_the_answers_of_a_router_cost_no_bytes(
+    tmp_path: Path, hub: HubServer, monkeypatch: pytest.MonkeyPatch, replies: list[Reply]
+) -> None:
+    weights, half, reasons = hub.repositories[REPOSITORY]["model.safetensors"], tmp_path / "half", set[str]()
+    half.write_bytes(weights[:1000])
+    hub.once, hub.files = True, replies * downloads.TRIES
+    monkeypatch.setattr(downloads, "pause", lambda *_: None)
+    with downloads.open_client() as client:
+        url = f"{hub.url}/{REPOSITORY}/resolve/main/model.safetensors"
+        downloads.download_one(client, url, half, None, lambda _, reason: reasons.add(reason[:7]))
+    assert half.read_bytes() == weights
+    assert ([span for *_, span in hub.served], reasons) == (["bytes=1000-"], {"", "waiting"})
+
+
 def test_a_pull_waits_as_long_as_the_rate_limit_says(store: ModelStore, hub: HubServer) -> None:
     hub.once = True
     hub.lists = [Reply(429, {"RateLimit": '"api";r=0;t=0'})]
