@@ -47,9 +47,11 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
         revision = staging.source.rpartition("@")[2]
         window = window_among(names)
         wanted = [file for file in info.files if file.name in (window[:1] if window else names)]
+        marker = staging.scratch / "window"  # the staged file has a hole
         for file in info.files:
-            if is_stored_weights(file.name) and (window or file not in wanted):
+            if is_stored_weights(file.name) and (window or marker.exists() or (names and file not in wanted)):
                 remove(staging.files / file.name)
+        marker.touch() if window else remove(marker)
         listed = [HubFile(file.name, file.size_bytes, file.sha256) for file in wanted]
         if any(is_gguf_weights(file.name) for file in wanted):  # they have other names on the hub
             on_hub = gguf_files(repository.list_files(watch, revision)[1], model_id)

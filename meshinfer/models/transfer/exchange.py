@@ -269,6 +269,8 @@ class PieceExchange:
             report = partial(_report, progress, done, total)
             await self._fetch_pieces(part, missing, offers, read_chunk, report)
         await _finish(part)
+        if any(piece.number not in part.held for piece in missing):  # or `source` would delete its files
+            raise PeerLost(f"the transfer from {self._called(source)} was interrupted", do="pull again to continue")
         return _files_with_more(part, needed)
 
     def keep_own(self, stored: StoredPieces, request: ShareRequest) -> tuple[str, ...]:

@@ -15,6 +15,8 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
 
 import trio
 
@@ -26,7 +28,7 @@ from meshinfer.models.disk import free_for_models
 from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.manifest import has_code
 from meshinfer.models.pieces import PieceIndex
-from meshinfer.models.progress import Progress
+from meshinfer.models.progress import OUTAGE_SECONDS, Progress
 from meshinfer.models.pull_process import stage_in_process
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.sources.quantisations import split_tag
@@ -60,6 +62,7 @@ RETRY_SECONDS = 2.0
 TRIES = 3
 """Consecutive attempts in which no node makes progress."""
 
+_Result = TypeVar("_Result")
 Take = Callable[[ShareRequest, NodeId], Awaitable[tuple[str, ...]]]
 """`ModelFiles.take_share`"""
 ReportProgress = Callable[[Progress], None]
@@ -145,7 +148,8 @@ class Spreading:
                         is_outdated = False
                         continue
                 else:
-                    await self._take_all(info, shares, report, is_staged=False)
+                    take = partial(self._take_all, info, shares, report, is_staged=False)
+                    await self._outlast_outages(take, model_id, shares, report, is_under_way=False)
             except PeerLost:
                 if self._are_alive(shares):
                     raise
@@ -161,6 +165,44 @@ class Spreading:
                 await self._keep_only_share(info)
             return
         raise why
+
+    async def _outlast_outages(
+        self,
+        step: Callable[[], Awaitable[_Result]],
+        model_id: ModelId,
+        shares: Collection[Seat],
+        report: ReportProgress,
+        *,
+        is_under_way: bool,
+    ) -> _Result:
+        """Repeat `step` while a node is away that no other can replace, and once it `is_under_way`, after any lost connection.
+
+        A node is then replaced only after `node_wait`, because its share would be downloaded again.
+        """
+        waited_seconds, grace_seconds = 0.0, self._this_node.settings.node_wait_seconds if is_under_way else 0.0
+        while True:
+            try:
+                return await step()
+            except (PeerLost, DeadlineExceeded) as error:
+                if self._are_alive(shares):
+                    waits = is_under_way or waited_seconds > 0
+                else:
+                    waits = waited_seconds < grace_seconds or not await self._has_plan(model_id)
+                if not waits or waited_seconds >= OUTAGE_SECONDS:
+                    raise
+                why = error.what if self._are_alive(shares) else "a laptop no longer responds"
+                report(Progress(f"waiting for the network: {why}", 0, 0))
+            pause_seconds = min(RETRY_SECONDS + waited_seconds, ANSWER_SECONDS)
+            await trio.sleep(pause_seconds)
+            waited_seconds += pause_seconds
+            if shares and self._are_alive(shares):
+                report(Progress("sending the nodes their shares", 0, 0))
+
+    async def _has_plan(self, model_id: ModelId) -> bool:
+        try:
+            return bool(await self._plan_shares(model_id, ()))
+        except MeshinferError:
+            return False
 
     async def _has_newer_revision(self, info: ModelInfo, report: ReportProgress) -> bool:
         """Whether the hub has another revision of a model that the mesh got from it."""
@@ -243,10 +285,11 @@ class Spreading:
         """What is staged next: some files, or one window after the other."""
         missing_before: frozenset[str] | None = None
         done = reached = total = 0
+        has_weights = False
 
         def download(moment: Progress) -> None:
             """Show the bytes of the whole model, not of the present files."""
-            is_download = total and moment.total_bytes and moment.what.startswith("downloading")
+            is_download = total and moment.total_bytes and moment.what.startswith(("downloading", "waiting"))
             report(
                 Progress(moment.what, done + (moment.done_bytes if is_download else reached), total)
                 if total
@@ -255,15 +298,17 @@ class Spreading:
 
         while True:
             try:
-                await stage_in_process(model_id, self._store.root, names, download)
+                stage = partial(stage_in_process, model_id, self._store.root, names, download)
+                await self._outlast_outages(stage, model_id, (), download, is_under_way=has_weights)
             except Refused as refused:
                 log.info("%s is pulled as a whole first: %s", model_id, refused)
                 return None
             staged = await trio.to_thread.run_sync(staged_files, model_id, self._store, self._exchange.parts, names)
-            digest = staged.info.card.digest
+            digest, has_weights = staged.info.card.digest, bool(names)
             self._exchange.staged[model_id, digest] = staged
             try:
-                missing = await self._take_all(staged.info, shares, download, is_staged=True)
+                take = partial(self._take_all, staged.info, shares, download, is_staged=True)
+                missing = await self._outlast_outages(take, model_id, shares, download, is_under_way=has_weights)
             finally:
                 del self._exchange.staged[model_id, digest]
             if not missing:
@@ -278,12 +323,15 @@ class Spreading:
             total = sum(file.size_bytes for file in staged.info.files)
             done = total - sum(file.size_bytes for file in staged.info.files if file.name in missing)
             files = [file for file in staged.info.files if file.name in missing]
-            names, *planned = planned or await trio.to_thread.run_sync(self._next_files, files, staged.index)
+            names, *planned = planned or await trio.to_thread.run_sync(self._next_files, model_id, files, staged.index)
             reached = window[1] if (window := window_among(names)) else 0
 
-    def _next_files(self, missing: Sequence[ModelFile], index: PieceIndex) -> list[tuple[str, ...]]:
+    def _next_files(self, model_id: ModelId, missing: Sequence[ModelFile], index: PieceIndex) -> list[tuple[str, ...]]:
         """The next files to download: as many as half of the free disk can hold, or the windows of a larger GGUF file."""
-        free = free_for_models(self._store.root)
+        staging = self._store.partial(model_id)
+        begun = (path for file in missing for path in (staging.files / file.name, staging.partial_file(file.name)))
+        # A repeated pull must choose the same files as the stopped one.
+        free = free_for_models(self._store.root) + sum(path.stat().st_size for path in begun if path.is_file())
         names, left = [missing[0].name], free // 2 - missing[0].size_bytes
         if left < 0 and is_gguf_weights(missing[0].name):
             # A quarter, because this node's own share grows meanwhile.
@@ -318,6 +366,8 @@ class Spreading:
             except MeshinferError as error:
                 name = self._this_node.called(share.node_id)
                 failures[share.node_id] = type(error)(f"{name}: {error.what}", expected=error.expected, do=error.do)
+            if failures:
+                return
             left -= 1
             what = "have their share of the files so far" if is_staged else "have their share"
             report(Progress(f"{len(shares) - left} of {len(shares)} nodes {what}", 0, 0))

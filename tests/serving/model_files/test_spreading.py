@@ -21,7 +21,7 @@ from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import ENDS, UNUSED
-from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
@@ -301,6 +301,7 @@ async def test_an_interrupted_spread_fetches_only_the_rest(
         await stage_here(model_id, root, names, report)
 
     with monkeypatch.context() as patched:
+        patched.setattr(spreading, "OUTAGE_SECONDS", 0)
         patched.setattr(spreading, "stage_in_process", stop_at_the_third)
         with pytest.raises(PeerLost, match="the hub does not answer"):
             await anna.spreading.spread(MODEL, lambda _: None)
@@ -309,6 +310,40 @@ async def test_an_interrupted_spread_fetches_only_the_rest(
     await anna.spreading.spread(MODEL, lambda _: None)
     assert downloads(hub) == [weights(2), weights(3)]
     assert (layers(anna), layers(node(nodes, "ben"))) == (((0, 2),), ((2, 4),))
+
+
+@pytest.mark.parametrize("fault", ["hub", "router", "channel", "stop"])
+async def test_an_interruption_between_downloads_costs_no_bytes(
+    hub: HubServer, nodes: dict[NodeId, Node], monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    anna, ben, stage_here, faults = node(nodes, "anna"), node(nodes, "ben"), spreading.stage_in_process, [fault]
+
+    async def interrupt(model_id: ModelId, root: Path, names: Collection[str], report: Any) -> None:
+        await stage_here(model_id, root, names, report)
+        if weights(2) in names and faults:
+            if faults.pop() == "router":
+                del nodes[ben.node_id]
+            elif fault == "channel":
+                vars(ben.exchange)["_fetch_pieces"] = break_once
+            else:
+                raise PeerLost("no line") if fault == "hub" else Stopped("Ctrl-C")
+
+    async def break_once(*_: object) -> None:
+        await trio.lowlevel.checkpoint()
+        del vars(ben.exchange)["_fetch_pieces"]
+
+    def report(moment: Progress) -> None:
+        if moment.what.startswith("waiting"):
+            nodes[ben.node_id] = ben
+
+    monkeypatch.setattr(spreading, "FILES_AT_ONCE", 2)
+    monkeypatch.setattr(spreading, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(spreading, "stage_in_process", interrupt)
+    if fault == "stop":
+        with pytest.raises(Stopped):
+            await anna.spreading.spread(MODEL, report)
+    await anna.spreading.spread(MODEL, report)
+    assert (layers(ben), downloads(hub)) == (((2, 4),), [weights(layer) for layer in range(LAYERS)])
 
 
 async def test_a_node_that_is_lost_while_a_model_is_spread(
