@@ -18,7 +18,9 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.versions import announced_versions, observe_versions
 from meshinfer.serving.machine.facts import MachineFacts
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
+from meshinfer.serving.machine.usable_memory import offered_bytes
 from meshinfer.serving.model_files.pulls import Transfers
+from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
 from meshinfer.topology.graph import Topology, quantise
 
@@ -66,12 +68,18 @@ def first_card(
         runs_embedders=True,
         salts_cache=True,
         helps=() if settings.shared_prefill else None,
+        idle_ram_bytes=_offered_ram_bytes(settings) if machine.is_discrete else 0,
         load=0.0,
         models=_shown(store.held()),
         versions=announced_versions(store, parts),
         parts=_parts_beside(store.held(), parts.announced_parts()),
         rank_parts=_parts_beside(store.held(), parts.announced_rank_parts()),
     )
+
+
+def _offered_ram_bytes(settings: Settings) -> int:
+    limit = int(settings.memory_limit_share * total_bytes()) or settings.memory_limit_bytes
+    return offered_bytes(available_bytes(), total_bytes(), limit, settings.memory_reserve, follows=True)
 
 
 def _shown(held: tuple[HeldModel, ...]) -> tuple[HeldModel, ...]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -18,6 +19,7 @@ from meshinfer.cli.engine.extras import offering_extra
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, printable
+from meshinfer.config import Settings
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.models.forms import ChosenForm, chosen_form, error_of_both, fallback_note, files_at_hand, is_unavailable
@@ -27,7 +29,7 @@ from meshinfer.system.cpu import usable_cores
 from meshinfer.system.host import gpu_api, has_symbol_interposition
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology
 
 _Result = TypeVar("_Result")
@@ -148,7 +150,7 @@ def own_card(home: Path | None) -> NodeCard:
         devices = [Device(CPU_DEVICE, "", CPU_DEVICE, total, shares_ram=True)]
         if uses_gpus and installed_backend() not in {None, "cpu"}:  # a GPU's build is installed only if it finds one
             devices.append(Device("GPU", "", "", total, shares_ram=True))
-    return NodeCard(
+    card = NodeCard(
         node_id=_THIS_MACHINE,
         incarnation=0,
         version=0,
@@ -173,3 +175,25 @@ def own_card(home: Path | None) -> NodeCard:
         reads_gguf=True,
         devices=tuple(devices),
     )
+    return _with_vram(card, settings) if card.has_discrete_gpu or len(devices) > 1 else card
+
+
+def _with_vram(card: NodeCard, settings: Settings) -> NodeCard:
+    """A card that shows only the RAM, with the NVIDIA GPUs as one device."""
+    try:
+        gpus = nvidia.choose_gpus(settings.gpus).used if card.has_discrete_gpu else nvidia.list_gpus()
+    except nvidia.NoDriver:
+        return card
+    total, free = sum(gpu.total_bytes for gpu in gpus), sum(gpu.free_bytes for gpu in gpus)
+    if not total:
+        return card
+    usable = min(int(free * (1 - settings.memory_reserve)), settings.memory_limit_bytes or total)
+    if card.has_discrete_gpu:  # MLX's memory is the main pool
+        cpu_pool, gpu_pool = RAM_POOL, MAIN_POOL
+        further = MemoryPool(RAM_POOL, card.memory_total_bytes, card.memory_usable_bytes)
+        card = replace(card, memory_total_bytes=total, memory_usable_bytes=usable, idle_ram_bytes=further.usable_bytes)
+    else:
+        cpu_pool, gpu_pool, further = MAIN_POOL, "GPU", MemoryPool("GPU", total, usable)
+    gpu = Device("GPU", "", "", total, shares_ram=False, pool=gpu_pool)
+    devices = tuple(replace(each, pool=cpu_pool) if each.is_cpu else gpu for each in card.devices)
+    return replace(card, devices=devices, pools=(further,) if devices else ())

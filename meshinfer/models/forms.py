@@ -96,8 +96,9 @@ def _refusal(alias: str, size_bytes: int, topology: Topology) -> str:
     text = f"{alias} ({format_bytes(size_bytes)} and its context) does not fit into {format_bytes(usable)} of usable memory"
     if hidden := [node.node_id for node in nodes if node.has_discrete_gpu and LLAMA not in node.extras]:
         text += f" (llama.cpp would add the RAM of {names(topology, hidden)})"
+    most = usable + sum(node.idle_ram_bytes for node in nodes if node.node_id in hidden)
     sizes = {each: min(form.size_bytes for form in forms) for each, forms in FORMS.items()}
-    smaller = sorted((each for each in sizes if sizes[each] < min(usable, sizes[alias])), key=lambda each: -sizes[each])
+    smaller = sorted((each for each in sizes if sizes[each] < min(most, sizes[alias])), key=lambda each: -sizes[each])
     fitting = next((each for each in smaller if choose_form(topology, *FORMS[each]).fits), None)
     return f"{text}; the largest model that fits is {fitting}" if fitting else text
 

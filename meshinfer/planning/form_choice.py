@@ -36,7 +36,7 @@ from meshinfer.planning.preview_texts import names
 from meshinfer.planning.slow_nodes import MANY_TIMES, lacks_llama
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import HeldModel, NodeCard
-from meshinfer.topology.devices import MAIN_POOL, Device
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
@@ -194,8 +194,11 @@ def _with_room(node: NodeCard, more_bytes: int) -> NodeCard:
 
 
 def _with_llama(node: NodeCard) -> NodeCard:
-    """The node with llama.cpp on the device that MLX uses. Its card shows no other memory before the installation."""
+    """The node with llama.cpp on the device that MLX uses, and on its CPU. Other GPUs are unknown before the installation."""
     devices = () if node.has_discrete_gpu else llama_devices(node)
+    if node.has_discrete_gpu and not node.main_node_id and (ram := node.idle_ram_bytes):
+        devices = (Device(CPU_DEVICE, "", CPU_DEVICE, ram, shares_ram=True, pool=RAM_POOL),)
+        node = replace(node, pools=(MemoryPool(RAM_POOL, ram, ram),))
     if not node.is_cpu:
         devices += (Device("GPU", "", "", node.memory_total_bytes, shares_ram=not node.has_discrete_gpu),)
     return replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE), devices=devices)

@@ -355,6 +355,8 @@ class NodeCard:
     """None for earlier releases."""
     gpu_interruptions: Count = field(default=0, kw_only=True)
     """How often macOS has lately ended its GPU's work. Each time halves the prefill chunks of its instances."""
+    idle_ram_bytes: Count = field(default=0, kw_only=True)
+    """Beside a discrete GPU: the RAM that llama.cpp could have used at the agent's start. 0 for earlier releases."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -1,6 +1,7 @@
 """Commands take the form of a catalogue's model that suits this machine, from a hub on loopback."""
 
 import json
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from meshinfer.system.host import is_windows
 from meshinfer.system.nvidia import cuda_build
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 from meshinfer_testing.hub_server import HubServer, Reply, hub_server
 from meshinfer_testing.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
@@ -128,6 +130,23 @@ def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Ma
     assert (result.exit_code, machine.hub.served) == (1, [])
     assert "the largest model that fits is" in " ".join(result.stderr.split())
     assert machine.run("pull", "llama-3.3-70b:mlx").exit_code == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="MLX's CUDA build")
+@pytest.mark.parametrize(("cuda", "has_llama"), [(13, False), (13, True), (0, True)])
+def test_without_an_agent_vram_and_ram_are_told_apart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cuda: int, has_llama: bool
+):
+    fake_nvidia_smi(tmp_path, [gpu_line(0, free_mib=12000)])
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("meshinfer.system.nvidia.cuda_build", lambda: cuda)
+    monkeypatch.setattr("meshinfer.cli.engine.install.installed_backend", lambda: "cuda")
+    monkeypatch.setattr(forms, "installed_extras", lambda: ("llama",) * has_llama)
+    monkeypatch.setattr(forms, "total_bytes", lambda: 32 * 2**30)
+    monkeypatch.setattr(forms, "available_bytes", lambda: (30 if cuda else 18) * 2**30)
+    chosen = chosen_form("qwen3.6-35b-a3b", Topology.of([forms.own_card(tmp_path)], ()))
+    assert (chosen.form, chosen.refusal, not chosen.needs_llama) == ("gguf", "", has_llama)
 
 
 def test_if_both_forms_are_gated_the_error_names_the_chosen_one(machine: Machine):

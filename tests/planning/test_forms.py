@@ -90,6 +90,13 @@ def test_a_mac_is_asked_to_install_llama_cpp_if_only_that_makes_the_model_fit() 
     assert (chosen.form.name, chosen.needs_llama, chosen.fits, chosen.other_fits) == ("gguf", ("macbook",), True, False)
 
 
+def test_the_ram_beside_a_gpu_counts_before_llama_cpp_is_installed() -> None:
+    pc = replace(without_llama(CUDA_PC), pools=(), idle_ram_bytes=22 * GIB)
+    chosen = choice("qwen3.6-35b-a3b", pc)
+    assert (chosen.form.name, chosen.needs_llama, chosen.fits) == ("gguf", ("pc",), True)
+    assert not choice("qwen3-coder-next", pc).fits
+
+
 def test_loaded_models_do_not_change_the_form() -> None:
     assert choice(BOTH_ENGINES, replace(MAC, memory_promised_bytes=MAC.memory_usable_bytes), WIN).form.name == "mlx"
 
