@@ -87,7 +87,7 @@ class DeviceTrials:
     def verdict(self, device: TriedDevice) -> TrialVerdict | None:
         """None if the device has to be tried."""
         found = self._unsaved.get(device) or self._read(self._path(device))
-        if found and (0 < found.expires_at <= self._now() or is_interruption(found.failure)):
+        if found and self._has_ended(found):
             with suppress(OSError):
                 self.forget(device)
             return None
@@ -98,7 +98,11 @@ class DeviceTrials:
 
     def all(self) -> list[TrialVerdict]:
         """The verdicts for the current drivers, with any build."""
-        return [*filter(None, map(self._read, sorted(self._directory.glob("*.json")))), *self._unsaved.values()]
+        found = [*map(self._read, sorted(self._directory.glob("*.json"))), *self._unsaved.values()]
+        return [each for each in found if each and not self._has_ended(each)]
+
+    def _has_ended(self, verdict: TrialVerdict) -> bool:
+        return 0 < verdict.expires_at <= self._now() or is_interruption(verdict.failure)
 
     def ban(self, device: TriedDevice, failure: str) -> TrialVerdict:
         """Record a fault in use. That of a CPU is an instruction that it lacks, so it does not expire."""

@@ -250,7 +250,7 @@ class SharedPrefill:
         restore_seconds = (
             card.cache_bytes(0, card.layer_count, start, 1, arithmetic=False) / _SLOWEST_RESTORE_BYTES_PER_SECOND
         )
-        halvings = max(each.gpu_interruptions for each in query.topology.nodes)
+        halvings = max(query.topology.by_id[each].gpu_interruptions for each in plan.placement.node_ids)
         plan = replace(plan, chunk_tokens=max(chunk_tokens >> halvings, min(chunk_tokens, 32)))
         return PrefillFlow(stages.session_id, plan, range(start, end), snapshots, trio.current_time(), restore_seconds)
 

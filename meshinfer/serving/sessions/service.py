@@ -235,10 +235,11 @@ class Sessions:
     ) -> Generator[Callable[[], None]]:
         """Ends a request with an error at its time limits, or when `scope` is cancelled. Yields a function to report progress."""
         stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
-        held = (
-            each for node in self._this_node.mesh.topology().nodes for each in node.models if each.model_id == model_id
-        )
-        stall_seconds *= max([1.0, *(each.file_bytes / _USUAL_STALL_BYTES for each in held)])
+        sizes = [_USUAL_STALL_BYTES]
+        for node in self._this_node.mesh.topology().nodes:
+            sizes += (each.file_bytes for each in node.models if each.model_id == model_id)
+            sizes += (each.model_bytes for each in (*node.parts, *node.rank_parts) if each.model_id == model_id)
+        stall_seconds *= max(sizes) / _USUAL_STALL_BYTES
         total = trio.move_on_after(deadline_seconds or math.inf)
         stall = trio.move_on_after(stall_seconds)
 

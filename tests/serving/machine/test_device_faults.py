@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from meshinfer.base.errors import EngineFault
 from meshinfer.base.ids import ModelId
@@ -96,6 +97,26 @@ def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_ba
     assert bool(DeviceTrials(tmp_path).failure(gpu)) == is_banned
 
 
+async def test_the_node_of_a_further_gpu_returns_after_its_ban(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+):
+    gpu, starts = nvidia.Gpu(1, "GPU-1", "GeForce"), list[float]()
+    trials = DeviceTrials(tmp_path, clock=trio.current_time)
+
+    async def run(*_: object) -> int:
+        await trio.lowlevel.checkpoint()
+        if not starts:
+            trials.ban(gpu_nodes.mlx_device(gpu), "it aborted")
+        starts.append(trio.current_time())
+        return 0
+
+    monkeypatch.setattr(gpu_nodes, "_run", run)
+    monkeypatch.setattr(gpu_nodes, "DeviceTrials", lambda _: trials)
+    further = gpu_nodes.FurtherNode(gpu=gpu, main_home=tmp_path, main_node_id=MAC.node_id)
+    await gpu_nodes.keep_running(Settings(home=tmp_path), further, None, trio.Event())
+    assert [at // BAN_SECONDS[0] for at in starts] == [0, 1]
+
+
 def test_only_a_failed_trial_bans_permanently(tmp_path: Path):
     now, gpu = 0.0, gpu_nodes.mlx_device(None)
     trials = DeviceTrials(tmp_path, clock=lambda: now)
@@ -104,7 +125,7 @@ def test_only_a_failed_trial_bans_permanently(tmp_path: Path):
         now += seconds - 1
         assert trials.failure(gpu)
         now += 1
-        assert (trials.verdict(gpu), trials.all()) == (None, [])
+        assert (trials.all(), trials.verdict(gpu)) == ([], None)
     trials.record(gpu, "it aborted")
     now *= 100
     assert trials.failure(gpu)

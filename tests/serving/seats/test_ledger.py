@@ -220,6 +220,16 @@ def test_loading_fails_only_without_progress() -> None:
     assert "no progress for 30 s" in book.reports()[0].error
 
 
+def test_a_large_layer_gets_the_time_of_a_slow_disk() -> None:
+    book = ledger()
+    book.lease(key(), placement(), 60 * MIB, now=0.0)
+    book.commit(ref(), now=0.0)
+    book.runner_said(key(), Listening(7, b"certificate"), now=0.5)
+    book.runner_said(key(), Loading(10, 10**11, next_bytes=8 * 10**9), now=1.0)
+    assert book.tick(81.0) == []
+    assert [type(effect) for effect in book.tick(3600.0)] == [EndRunner]
+
+
 def test_seat_linked_before_loaded_is_not_ready() -> None:
     book = ledger()
     book.lease(key(), placement(), 60 * MIB, now=0.0)
