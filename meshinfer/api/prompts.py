@@ -44,10 +44,11 @@ def tokenised_prompts(
     most_tokens: int,
     budget_tokens: int | None = None,
     images: LaidOutImages = (),
+    cache_salt: str | None = None,
 ) -> tuple[Prompt, ...]:
     """The prompts of `ask`, at least one, with their grammars. Call this in a thread, because long ones take seconds.
 
-    With `budget_tokens`, a longer conversation loses its oldest turns.
+    With `budget_tokens`, a longer conversation loses its oldest turns. For `cache_salt`, see `TextSide.render_chat`.
 
     Raises:
         BadInput: `ask` is a conversation, and the model has no chat template or its template rejects it; or the format of
@@ -85,6 +86,7 @@ def tokenised_prompts(
             template_arguments=ask.template_arguments,
             most_tokens=most_tokens,
             continue_last=ask.continues_last,
+            cache_salt=cache_salt,
         )
 
     messages = _with_image_parts(ask.messages, images) if images else ask.messages

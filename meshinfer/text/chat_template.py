@@ -138,7 +138,7 @@ class ChatTemplate:
         environment.globals.update(helpers)
         try:
             self._template = environment.from_string(
-                _OwnLists().visit(environment.parse(source)).set_environment(environment)
+                _EarlyBreaks().visit(_OwnLists().visit(environment.parse(source))).set_environment(environment)
             )
         except jinja2.TemplateSyntaxError as error:
             raise CorruptModel(
@@ -344,6 +344,33 @@ class _OwnLists(NodeTransformer):
         if node.items:
             return self.generic_visit(node)
         return jinja2.nodes.Filter(node, "own_list", [], [], None, None, lineno=node.lineno)
+
+
+class _EarlyBreaks(NodeTransformer):
+    """Ends a search loop once a flag makes all further rounds do nothing. Gemma 4's would take 8 s for 800 messages."""
+
+    def visit_For(self, node: jinja2.nodes.For) -> jinja2.nodes.Node:  # noqa: N802 - Jinja's interface
+        self.generic_visit(node)
+        nodes = jinja2.nodes
+        match node:
+            case nodes.For(
+                target=nodes.Name(name=index),
+                iter=nodes.Call(node=nodes.Name(name="range")),
+                body=[nodes.If() as only],
+                else_=[],
+                test=None,
+            ):
+                match only.test.node if isinstance(only.test, nodes.Not) else only.test:
+                    case nodes.Getattr(node=nodes.Name(name=owner)) if owner not in {index, "loop"}:
+                        if not only.body:
+                            only.body = [nodes.Break(lineno=node.lineno)]
+                        elif not (only.elif_ or only.else_):
+                            only.else_ = [nodes.Break(lineno=node.lineno)]
+                    case _:
+                        pass
+            case _:
+                pass
+        return node
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):

@@ -1,4 +1,4 @@
-"""Encodes long texts without blocking other threads, and rejects oversized prompts before they are fully encoded.
+"""Encodes long texts once and without blocking other threads, and rejects oversized prompts before they are fully encoded.
 
 `Tokenizer.encode` holds the GIL for its whole run (2 s for 1 MB), so no other thread of the agent runs
 meanwhile. `encode_batch_fast` releases it.
@@ -6,7 +6,12 @@ meanwhile. `encode_batch_fast` releases it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import hashlib
+import re
+import threading
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -26,6 +31,9 @@ ANCHOR = "☺"
 
 _CUT_TOKENS = 16
 """A cut between two pieces splits a word, which adds fewer tokens than this."""
+
+_CACHE_BYTES, _ENTRY_BYTES = 16 * 2**20, 256
+"""Of a `TokenCache`: about twenty conversations of 128,000 tokens."""
 
 
 class PromptTooLong(BadInput):
@@ -47,6 +55,51 @@ def without_lone_surrogates(text: str) -> str:
 def secret_name(secret: str, token_id: int) -> str:
     """The second name of a special token, which users cannot write (`model`)."""
     return f"\U00100000{secret}{token_id}\U00100001"
+
+
+def secret_pattern(secret: str) -> re.Pattern[str]:
+    """Matches a `secret_name`. Its group is the token's id."""
+    return re.compile(re.escape(secret_name(secret, -1)).replace(r"\-1", r"(\d+)"))
+
+
+class TokenCache:
+    """The token ids of recent messages, so that a turn tokenizes only its new text. Thread-safe.
+
+    No token reaches across a special one. So a text between two special tokens has the same ids wherever these three stand.
+    """
+
+    def __init__(self, encode_batch: Callable[[Sequence[str]], list[list[int]]], secret: str) -> None:
+        self._encode_batch, self._special = encode_batch, secret_pattern(secret)
+        self._ids: OrderedDict[tuple[str, bytes], array[int]] = OrderedDict()
+        self._size_bytes = 0
+        self._lock = threading.Lock()
+
+    def encode(self, text: str, salt: str) -> tuple[int, ...]:
+        """The ids of `text`. Only calls with the same `salt` share results, because a hit shows in the time."""
+        spans = [match.span() for match in self._special.finditer(text)]
+        starts, ends = [0, *(start for start, _ in spans)], [*(end for _, end in spans), len(text)]
+        parts = [text[start:end] for start, end in zip(starts, ends, strict=True)]
+        keys = [(salt, hashlib.blake2b(part.encode("utf-8", "surrogatepass")).digest()) for part in parts]
+        with self._lock:
+            found = {key: self._ids[key] for key in keys if key in self._ids}
+        missing = {key: part for key, part in zip(keys, parts, strict=True) if key not in found}
+        encoded = self._encode_batch(list(missing.values()))
+        found |= {key: array("i", ids) for key, ids in zip(missing, encoded, strict=True)}
+        self._keep(found)
+        ids = array("i", found[keys[0]])
+        for key in keys[1:]:
+            ids += found[key][1:]  # the part before ends with the same special token
+        return tuple(ids)
+
+    def _keep(self, used: dict[tuple[str, bytes], array[int]]) -> None:
+        with self._lock:
+            for key, ids in used.items():
+                if self._ids.pop(key, None) is None:
+                    self._size_bytes += _ENTRY_BYTES + ids.itemsize * len(ids)
+                self._ids[key] = ids
+            while self._size_bytes > _CACHE_BYTES:
+                _, ids = self._ids.popitem(last=False)
+                self._size_bytes -= _ENTRY_BYTES + ids.itemsize * len(ids)
 
 
 def encode(tokenizer: Tokenizer, text: str, *, add_special: bool = False) -> list[int]:

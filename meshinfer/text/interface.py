@@ -55,6 +55,7 @@ class TextSide:
         template_arguments: Mapping[str, Any] | None = None,
         most_tokens: int | None = None,
         continue_last: bool = False,
+        cache_salt: str | None = None,
     ) -> tuple[int, ...]:
         """Token ids of a conversation, up to where the assistant's completion begins.
 
@@ -67,6 +68,7 @@ class TextSide:
             template_arguments: other variables that the template reads, such as `enable_thinking`.
             most_tokens: reject longer prompts, if possible without encoding them whole.
             continue_last: if the last message is from the assistant, it is the beginning of the completion.
+            cache_salt: reuse the token ids of messages from earlier calls with this value. None: keep and reuse none.
 
         Raises:
             NoChatTemplate: the model is a base model.

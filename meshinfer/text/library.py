@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -71,7 +72,7 @@ class TextLibrary:
                     written_ns = await trio.to_thread.run_sync(tokenizer_time, directory)
                     self._checked[directory] = trio.current_time(), written_ns
                 key = (directory, written_ns)
-                async with self._loading:
+                async with nullcontext() if key in self._models else self._loading:
                     if key not in self._models:
                         load = partial(self._load, directory)
                         self._models[key] = await trio.to_thread.run_sync(load, abandon_on_cancel=True)

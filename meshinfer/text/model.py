@@ -42,7 +42,7 @@ from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFin
 from meshinfer.text.conversation import for_template
 from meshinfer.text.deepseek_template import deepseek_template
 from meshinfer.text.embedder_inputs import InputEncoder
-from meshinfer.text.encoding import ANCHOR, refuse_too_long
+from meshinfer.text.encoding import ANCHOR, TokenCache, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
@@ -68,7 +68,7 @@ _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 
 
 
 class TextModel(TextSide):
-    """A model's tokenizer, chat template and stop tokens. Immutable after `load`, so several threads may use it."""
+    """A model's tokenizer, chat template and stop tokens. Several threads may use it."""
 
     def __init__(
         self,
@@ -110,6 +110,7 @@ class TextModel(TextSide):
         self._template = template
         self._tool_template = tool_template or template
         self._secret = secret
+        self._cache = TokenCache(self._tokenizer.encode_batch, secret)
         self._image_turns = lru_cache(maxsize=2)(self._turns_with_images)
         self._call_parser = call_parser
         self._begins_chats, self._directory = begins_chats, directory
@@ -222,6 +223,7 @@ class TextModel(TextSide):
         template_arguments: Mapping[str, Any] | None = None,
         most_tokens: int | None = None,
         continue_last: bool = False,
+        cache_salt: str | None = None,
     ) -> tuple[int, ...]:
         template = self._tool_template if tools else self._template
         if template is None:
@@ -253,13 +255,13 @@ class TextModel(TextSide):
         rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         if shown is None:
-            ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
+            ids = self._encode(shield.lift(renamed), most_tokens, cache_salt, add_special=False)
         else:
-            ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens)
+            ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens, cache_salt)
         return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids
 
     def _encode_with_images(
-        self, text: str, shown: ImageTemplate, images: set[int], most_tokens: int | None
+        self, text: str, shown: ImageTemplate, images: set[int], most_tokens: int | None, salt: str | None
     ) -> tuple[int, ...]:
         (first, *others), indexes = shown.split(text)
         if images - set(indexes):
@@ -269,9 +271,12 @@ class TextModel(TextSide):
         # An image ends with a special token. After one, SentencePiece may write no space, unlike at the start of a text.
         special = [word[0] for word in self._special_words.find(shown.image_text)][-1:] or [*self._secret_names][:1]
         before = "".join(self._secret_names[word] for word in special)
-        ids = [*self._encode(first, most_tokens, add_special=False)]
+        ids = [*self._encode(first, most_tokens, salt, add_special=False)]
         for index, after in zip(indexes, others, strict=True):
-            ids += IMAGE_MARK + index, *self._encode(before + after, most_tokens, add_special=False)[len(special) :]
+            ids += (
+                IMAGE_MARK + index,
+                *self._encode(before + after, most_tokens, salt, add_special=False)[len(special) :],
+            )
         return tuple(ids)
 
     @cached_property
@@ -325,9 +330,13 @@ class TextModel(TextSide):
     def encode_answer(self, text: str) -> tuple[int, ...]:
         return self._encode(text, None, add_special=False)
 
-    def _encode(self, text: str, most_tokens: int | None, *, add_special: bool) -> tuple[int, ...]:
+    def _encode(
+        self, text: str, most_tokens: int | None, salt: str | None = None, *, add_special: bool
+    ) -> tuple[int, ...]:
         if most_tokens is not None:
             refuse_too_long(self._tokenizer.encode, text, most_tokens)
+        if salt is not None and not add_special:
+            return self._cache.encode(text, salt)
         return tuple(self._tokenizer.encode(text, add_special=add_special))
 
 

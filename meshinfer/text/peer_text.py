@@ -69,6 +69,7 @@ class PeerText(DelegatedText):
         self._adopt(self._ask("plain_facts"))
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        options.pop("cache_salt", None)  # earlier releases refuse it
         reply = self._exchange(_encoded((name, arguments, options)))
         outcome, value = _validated(_decoded(reply), tuple[Literal["result", "too long", "error"], Any])
         kinds = {"result": _RESULTS[name], "too long": tuple[int, int], "error": str}

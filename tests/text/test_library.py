@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,24 @@ async def test_the_least_recently_used_model_is_dropped(tmp_path: Path):
     await library.get(directories[KEPT])
     assert await library.get(directories[0]) is first[0]
     assert await library.get(directories[1]) is not first[1]
+
+
+async def test_a_loading_tokenizer_blocks_no_other_model(tmp_path: Path):
+    began, may_end = threading.Event(), threading.Event()
+
+    def load(directory: Path) -> TextSide:
+        if directory.name == "slow":
+            began.set()
+            may_end.wait()
+        return TextSide()
+
+    library, (loaded, slow) = TextLibrary(load), (write_tiny_text(tmp_path / name) for name in ("loaded", "slow"))
+    first = await library.get(loaded)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(library.get, slow)
+        await trio.to_thread.run_sync(began.wait)
+        assert await library.get(loaded) is first
+        may_end.set()
 
 
 async def test_a_failed_load_is_tried_again(tmp_path: Path):

@@ -269,6 +269,16 @@ TEMPLATES = [
         "{% macro show(m) %}{{ m.content.split('</think>')[-1].lstrip('\\n') }}{% endmacro %}"
         "{% for m in messages[::-1] %}{{ show(m) }}{% endfor %}{{ bos_token }}{{ undefined_thing }}"
     ),
+    *(
+        "{% set ns = namespace(found=false) %}{% for i in range(5) %}" + body + "{% endif %}{% endfor %}"
+        for body in (
+            "{% if not ns.found %}{{ i }}{% set ns.found = i == 2 %}",
+            "{% if ns.found %}{% elif i == 2 %}{% set ns.found = true %}{% else %}{{ i }}",
+            "{% if ns.found %}{{ i }}{% elif i == 2 %}{% set ns.found = true %}",
+            "{% if not loop.first %}{{ i }}",
+            "{% if i.real %}{{ i }}",
+        )
+    ),
 ]
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, pairwise
@@ -20,7 +19,7 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.system.llama_binding import import_binding
 from meshinfer.text.chat_template import WordFinder
 from meshinfer.text.detokenizer import TokenBytes
-from meshinfer.text.encoding import ANCHOR, secret_name
+from meshinfer.text.encoding import ANCHOR, secret_name, secret_pattern
 from meshinfer.text.grammar.compiler import with_deep_stack
 
 _UNKNOWN, _CONTROL, _USER_DEFINED, _LSTRIP, _RSTRIP = 1, 8, 16, 128, 256
@@ -67,7 +66,7 @@ class LlamaTokenizer:
         self.secret_names = {text: secret_name(secret, token_id) for token_id, text in self.special_text.items()}
         self.end_ids = tuple(token_id for token_id in self._added if lc.llama_vocab_is_eog(vocabulary, token_id))
         """The tokens at which llama.cpp ends a completion."""
-        self._secret = re.compile(re.escape(secret_name(secret, -1)).replace(r"\-1", r"(\d+)"))
+        self._secret = secret_pattern(secret)
         found_anywhere = {token_id for token_id, flags in self._added.items() if not flags & (_UNKNOWN | _CONTROL)}
         self._user_words = WordFinder(texts[token_id] for token_id in found_anywhere - self.special_text.keys())
         self._unguarded_words = WordFinder(texts[token_id] for token_id in found_anywhere & self.special_text.keys())

@@ -52,6 +52,8 @@ def test_ids_are_those_of_llama_cpp(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     for text in ("", TEXT, f"a<|im_start|> a<s>a<unk></s>\n{TEXT}", "<think> a<think><think>a " * 30):
         assert model.encode_text(text) == llama_ids(tmp_path, text)
         assert model.encode_answer(text) == llama_ids(tmp_path, text, add_special=False, parse_special=False)
+        chat = [{"role": role, "content": f" {text} "} for role in ("user", "assistant", "user")]
+        assert model.render_chat(chat, cache_salt="") == model.render_chat(chat)
 
 
 @pytest.mark.parametrize("kind", KINDS)
