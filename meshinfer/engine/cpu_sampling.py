@@ -19,6 +19,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.engine.interface import Array, Sample, SampleInput, needs_history
@@ -87,7 +88,8 @@ def checked_size(shape: Sequence[int], inputs: Sequence[SampleInput], vocab_size
     size = min(vocab_size or shape[1], shape[1])
     for each in inputs:
         check_ids((token for token, _ in each.sampling.logit_bias), size, "logit_bias")
-        if needs_history(each.sampling):
+        seen = np.asarray(each.seen if needs_history(each.sampling) else ())
+        if len(seen) and not 0 <= seen.min() <= seen.max() < size:
             check_ids(each.seen, size, "the tokens so far")
     return size
 
@@ -143,6 +145,13 @@ def uniform_noise(key: int, count: int) -> Row:
 # --- one row --------------------------------------------------------------------------------------
 
 
+def _distinct_ids(ids: Sequence[int], vocab_size: int) -> NDArray[np.intp]:
+    """Each id once, without sorting: 128,000 tokens have a few thousand."""
+    occurs = np.zeros(vocab_size, bool)
+    occurs[np.asarray(ids, np.intp)] = True
+    return np.flatnonzero(occurs)
+
+
 def _penalised(given: SampleInput, row: Row) -> Row:
     """The logits after bias and penalties."""
     settings = given.sampling
@@ -152,7 +161,7 @@ def _penalised(given: SampleInput, row: Row) -> Row:
     for token, bias in dict(settings.logit_bias).items():
         row[token] += np.float32(bias)
     if settings.repetition_penalty not in (0, 1):
-        seen = np.asarray(latest(given.seen, settings.penalty_last_n), np.intp)
+        seen = _distinct_ids(latest(given.seen, settings.penalty_last_n), len(row))
         penalty = np.float32(settings.repetition_penalty)
         with np.errstate(over="ignore", divide="ignore", invalid="ignore"):  # the caller reports what is not finite
             row[seen] = np.where(row[seen] < 0, row[seen] * penalty, row[seen] / penalty)

@@ -44,7 +44,7 @@ def with_dry_penalty(settings: Sampling, seen: Sequence[int], row: Row) -> Row:
     is_breaker = token_flags(settings.dry_breakers, len(row)).astype(bool)
     lengths = np.zeros(len(row), np.intp)
     # Positions of the tokens that followed an earlier occurrence of the last `length` tokens.
-    followers = np.arange(len(history))
+    followers = np.flatnonzero(history[:-1] == history[-1]) + 1
     for length in range(1, min(len(history), settings.dry_allowed_length + _DRY_MAX_EXPONENT) + 1):
         followers = followers[followers >= length]
         followers = followers[history[followers - length] == history[-length]]

@@ -11,7 +11,7 @@ If it loses time all the same, `LookupBudget` pauses it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle, islice, takewhile
+from itertools import count, cycle, islice, takewhile
 
 from meshinfer.pipeline.draft_length import StepTimes
 from meshinfer.wire.images import FIRST_IMAGE_ID
@@ -27,6 +27,8 @@ FREE_CREDIT_STEPS = 1.0
 """Without having gained anything, it may lose the time of this many steps at once. With more, short answers lose more."""
 MOST_CREDIT_STEPS = 16.0
 """Gains count up to this many steps. With more, it notices later that a text has changed."""
+_FOLLOWED_TOKENS = 256
+"""Repetitions are followed in this end of a prompt. The rest is only indexed, which is several times faster."""
 _ASSUMED_COST = 0.25
 """Of a rejection, until steps without draft tokens and rollbacks are measured. It leads to a pause, which measures them."""
 
@@ -67,15 +69,16 @@ class PromptLookup:
     """The tokens of one sequence."""
 
     def __init__(self, token_ids: Sequence[int]) -> None:
-        self._tokens: list[int] = []
-        self._ends: dict[int, int] = {}
+        self._tokens = list(token_ids[:-_FOLLOWED_TOKENS])
+        passages = zip(*(self._tokens[start:] for start in range(LOOKED_UP_TOKENS)), strict=False)
+        self._ends = dict(zip(map(hash, passages), count(LOOKED_UP_TOKENS)))
         """Where the latest passage with these tokens ends, without the end of the sequence itself. By their hash, which takes
         less memory; a collision would only cause a rejected draft."""
         self._source = 0
         """Position of the token that is expected next; 0: no passage is being repeated."""
         self._repeated = 0
         """Number of tokens that have been as expected."""
-        self.extend(token_ids)
+        self.extend(token_ids[-_FOLLOWED_TOKENS:])
 
     @property
     def tokens(self) -> Sequence[int]:

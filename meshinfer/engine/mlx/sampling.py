@@ -117,7 +117,7 @@ def _changed(given: SampleInput, logits: mx.array) -> mx.array:
 
 
 def _processed(processors: Sequence[Processor], history: Sequence[int], row: mx.array) -> mx.array:
-    tokens = mx.array(list(history), mx.int32) if history and processors else ()
+    tokens = mx.array(np.asarray(history, np.int32)) if history and processors else ()
     for processor in processors:
         row = processor(tokens, row)
     return row
