@@ -415,7 +415,8 @@ class Settings:
     mtp: bool = field(default=True, kw_only=True)
     """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
     prefill_chunk_tokens: int = _setting(512, minimum=1)
-    """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
+    """Most tokens per prefill step. With the default, a mixture of experts gets up to 4,096. Otherwise the lowest changed
+    value among a model's nodes holds."""
     instances_per_model: int = _setting(4, minimum=1)
     """Maximum number of instances of a model, each on other nodes, that are placed for parallel requests. 1: never a second
     one. Above 1, an embedder may get one on every node."""

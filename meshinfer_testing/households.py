@@ -11,6 +11,8 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
+import trio
+
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.cost import StageSpeed, decode_time, prefill_time
@@ -168,6 +170,8 @@ class Household(TimedMesh):
         self.fabric.seat_seconds, self.fabric.cache_sizes = self._seat_seconds, self.cache_sizes
         self.placements: list[Placement] = []
         """Those that have run steps, in this order."""
+        self.decoded_at: list[float] = []
+        """When stages began their decode steps."""
         self.conversation: list[int] = []
         self._turns: list[int] = []
         self._cards: dict[NodeId, NodeCard] = {}
@@ -208,6 +212,8 @@ class Household(TimedMesh):
         if control.cache and not layers.start and load.placement not in self.placements[-1:]:
             self.placements.append(load.placement)
             self._work = stage.work
+        if control.samples:
+            self.decoded_at.append(trio.current_time())
         tokens, context = sum(count for *_, count in control.rows), max(at + count / 2 for _, at, count in control.rows)
         return (decode_time if control.samples else prefill_time)(stage.work, stage, tokens, context).seconds
 

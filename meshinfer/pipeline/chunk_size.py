@@ -1,12 +1,19 @@
 """How many tokens the next prefill chunk has. Pure.
 
 A stage cannot interrupt a step, so a chunk delays every other session, and a cancel, by its duration. Chunks are therefore
-sized by the measured time per token. That time grows with the position, because each token attends to all before it.
+sized by their time, which has two parts:
 
-Sizes are powers of two, and chunks end at multiples of their size: the KV cache then grows in whole blocks.
+    per token   measured. It grows with the position, because each token attends to all before it.
+    fixed       reading the weights. The planner predicts it (`planning.chunks`), and measurements may raise it.
+
+Chunks never shrink to where the fixed part dominates. Sizes are powers of two, and chunks end at multiples of their size, or of
+the usual one: the KV cache then grows in whole blocks.
 """
 
 from __future__ import annotations
+
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.topology.speed import ChunkCost
 
 ALONE_SECONDS = 2.0
 """Time of a chunk in one stage while nobody decodes. A new request may wait this long for each chunk in flight."""
@@ -22,6 +29,10 @@ LEAST_TOKENS = 8
 CHUNK_SHARE = 2
 """While others decode, all chunks in flight together have at most 1/CHUNK_SHARE of the largest size. A higher value shortens
 the gaps between tokens, and makes prefill less efficient."""
+_ALONE_WORK, _SHARED_WORK = 8, 4
+"""The least time of a chunk's tokens, in fixed parts. After rounding, the fixed part is at most a fifth, or a third."""
+_FIT_RATIO = 4
+"""Two chunks must differ in size by this factor for their times to give the fixed part."""
 
 _FIRST_RANGE_TOKENS = 1024
 """Speeds are kept for ranges of positions. Each further range ends at twice the position of the one before."""
@@ -36,10 +47,17 @@ class ChunkSize:
         shared_in_flight: number of chunks in flight while others decode.
         most_scores: limit for tokens × position, if a stage holds a chunk's attention scores in memory; 0: no limit.
         halvings: how often to halve each size, for a GPU whose long steps the system ends.
+        predicted: the planner's cost of a chunk.
     """
 
     def __init__(
-        self, most_tokens: int, stages: int = 1, shared_in_flight: int = 1, most_scores: int = 0, halvings: int = 0
+        self,
+        most_tokens: int,
+        stages: int = 1,
+        shared_in_flight: int = 1,
+        most_scores: int = 0,
+        halvings: int = 0,
+        predicted: ChunkCost | None = None,
     ) -> None:
         self._halvings = halvings
         self._most_tokens, self._stages, self._most_scores = most_tokens, stages, most_scores
@@ -47,44 +65,83 @@ class ChunkSize:
             most_tokens, max(MIN_CHUNK_TOKENS, most_tokens // (CHUNK_SHARE * shared_in_flight))
         )
         """The largest size while others decode."""
+        self._predicted = predicted or ChunkCost()
+        self.fixed_seconds = self._predicted.fixed_seconds
+        self._has_large_chunks = most_tokens > PREFILL_CHUNK_TOKENS
         self._expected_seconds = 0.0
         self._token_seconds: dict[int, float] = {}
         """Time of one token in the slowest stage, by range of positions."""
+        self._fastest: dict[int, tuple[int, float]] = {}
+        """The tokens and seconds of the fastest chunk, by the bit length of its size. Others were cold or disturbed."""
+
+    @property
+    def most_resumed_tokens(self) -> int:
+        """The largest step that recomputes a lost KV cache."""
+        return max(self.most_shared_tokens, self._size(0, is_shared=True))
 
     def expect(self, seconds_per_token: float) -> None:
-        """Set an estimate for the first chunk."""
-        self._expected_seconds = seconds_per_token
+        """Set an estimate for the first chunk. It comes from a few tokens, so it is mostly their fixed part."""
+        self._expected_seconds = (self._has_large_chunks and self._predicted.token_seconds) or seconds_per_token
 
     def observe(self, position: int, tokens: int, seconds: float) -> None:
         """Record that a chunk from `position` on took `seconds` in the slowest stage."""
-        if tokens < min(MIN_CHUNK_TOKENS, self._size(position, is_shared=True)):
+        is_short = tokens < self._size(position, is_shared=True)
+        if self._has_large_chunks and tokens >= ALONE_LEAST_TOKENS:
+            self._fit_fixed_part(tokens, seconds)
+        if is_short and (tokens < MIN_CHUNK_TOKENS or seconds < 2 * self.fixed_seconds):
             return  # the end of a prompt: its time is mostly that of reading the weights
-        index, measured = _range_of(position), seconds / tokens
+        index = _range_of(position + tokens // 2)
+        measured = max(seconds - self.fixed_seconds, seconds / _ALONE_WORK) / tokens
         self._token_seconds[index] = (self._token_seconds.get(index, measured) + measured) / 2
 
-    def tokens(self, position: int, left_tokens: int, *, is_shared: bool) -> int:
-        """Size of the chunk from `position` on, of a prompt with `left_tokens` more. `is_shared`: others decode."""
-        size = self._size(position, is_shared=is_shared)
-        return left_tokens if left_tokens <= size else size - position % size
+    def _fit_fixed_part(self, tokens: int, seconds: float) -> None:
+        known = self._fastest.get(tokens.bit_length())
+        if known is None or seconds < known[1]:
+            self._fastest[tokens.bit_length()] = tokens, seconds
+        (few, short), (many, long) = min(self._fastest.values()), max(self._fastest.values())
+        if many >= _FIT_RATIO * few and long > short:
+            fixed = max(self._predicted.fixed_seconds, short - few * (long - short) / (many - few))
+            if fixed > 2 * self.fixed_seconds:  # the times per token included it
+                self._token_seconds = {0: (long - fixed) / many}
+            self.fixed_seconds = fixed
+
+    def tokens(self, position: int, left_tokens: int, *, is_shared: bool, prompt_tokens: int = 0) -> int:
+        """Size of the chunk from `position` on. `is_shared`: others decode.
+
+        `left_tokens` remain of the `prompt_tokens` that the prompt has to compute.
+        """
+        overlapping = max(PREFILL_CHUNK_TOKENS, self._predicted.overlapping_tokens(prompt_tokens))
+        size = min(self._size(position, is_shared=is_shared), overlapping)
+        return left_tokens if left_tokens <= size else size - position % min(size, PREFILL_CHUNK_TOKENS)
 
     def _size(self, position: int, *, is_shared: bool) -> int:
         largest = self.most_shared_tokens if is_shared else self._most_tokens
         size: float = largest
-        if seconds := self._seconds_per_token(position):
+        nearest, seconds = self._seconds_per_token(position)
+        if seconds:
             wanted = (SHARED_SECONDS / self._stages if is_shared else ALONE_SECONDS) / seconds
             least = min(MIN_CHUNK_TOKENS if is_shared else ALONE_LEAST_TOKENS, LONGEST_SECONDS / seconds)
-            size = min(size, max(wanted, least, LEAST_TOKENS))
+            efficient = (_SHARED_WORK if is_shared else _ALONE_WORK) * self.fixed_seconds / nearest
+            if self._has_large_chunks and len(self._fastest) < 2 and not self.fixed_seconds:  # two sizes reveal it
+                efficient = max(
+                    (2 * _FIT_RATIO * size for size, _ in self._fastest.values()), default=ALONE_LEAST_TOKENS
+                )
+            efficient = min(efficient, max(LONGEST_SECONDS, 2 * self.fixed_seconds) / seconds, self._most_tokens)
+            size = max(min(size, max(wanted, least, LEAST_TOKENS)), efficient)
         if self._most_scores:
             size = min(size, max(1, self._most_scores / (position + size)))
         size = min(size, max(int(size) >> self._halvings, LEAST_TOKENS))
         return largest if size == largest else 1 << (int(size).bit_length() - 1)
 
-    def _seconds_per_token(self, position: int) -> float:
-        """As measured there, or else an upper bound. 0: nothing is known."""
+    def _seconds_per_token(self, position: int) -> tuple[float, float]:
+        """As measured nearest to there, and an upper bound. 0: nothing is known."""
         index = _range_of(position)
         if before := [known for known in self._token_seconds if known <= index]:
-            return self._token_seconds[max(before)] * 2 ** (index - max(before))
-        return min(self._token_seconds.values(), default=self._expected_seconds * 2**index)
+            nearest = self._token_seconds[max(before)]
+            return nearest, nearest * 2 ** (index - max(before))
+        if self._token_seconds:
+            return (nearest := min(self._token_seconds.values())), nearest
+        return self._expected_seconds, self._expected_seconds * 2**index
 
 
 def _range_of(position: int) -> int:

@@ -2,7 +2,7 @@
 
 A prefill chunk takes as long as tens of decode steps, so taking turns by steps would give a long prompt nearly all the
 time. Instead, each session has a *virtual time*: the seconds that its steps have taken. The lowest goes next. All
-sessions of a micro-batch are charged its whole step, so a micro-batch and a prompt get equal shares.
+sessions of a micro-batch are charged its whole step, with its `decode_weight`.
 
 In a pipeline, a decode step waits behind every chunk in flight. So prefill also pauses while a micro-batch with a lower
 virtual time is in flight.
@@ -14,9 +14,19 @@ from collections.abc import Iterable, Sequence
 
 MOST_LEAD_SECONDS = 2.0
 """A session that ran out of turn is at most this far ahead of the others, plus one step. It may have to wait that long."""
+SHORT_RESPONSE_TOKENS = 32
+"""A response has an equal share for this many tokens, so that a short question passes a long prompt."""
 
 Turn = tuple[int, ...]
 """The sessions of one step: a prompt, or a micro-batch."""
+
+
+def decode_weight(generated_tokens: int, stages: int) -> int:
+    """How many times its duration a decode step is charged.
+
+    With equal shares, a prompt takes three times as long beside a response, because the pipeline drains at each change of turns.
+    """
+    return 1 if generated_tokens < SHORT_RESPONSE_TOKENS else 1 + stages**2
 
 
 class FairShare:

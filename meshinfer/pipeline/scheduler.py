@@ -32,7 +32,7 @@ from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.fair_share import FairShare, Turn
+from meshinfer.pipeline.fair_share import FairShare, Turn, decode_weight
 from meshinfer.pipeline.image_encoding import ImageEncoding
 from meshinfer.pipeline.image_positions import step_tokens
 from meshinfer.pipeline.mtp import HeadDrafting
@@ -89,14 +89,15 @@ class Scheduler:
         cold_seconds = paging_seconds(weight_bytes, cache_bytes=weight_bytes)  # a full KV pool is seldom larger
         self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds)
         self._reported_at = 0.0
-        most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
+        most_scores = 0 if self._in_flight.fuses_attention else load.chunk_tokens * placement.context_tokens
         self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None
         self._chunks = ChunkSize(
-            load.prefill_chunk_tokens,
+            load.chunk_tokens,
             self._stages,
             self._in_flight.prefill_steps,
             most_scores,
             self._in_flight.chunk_halvings,
+            self._in_flight.chunk_cost,
         )
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = stepper.can_speculate and all_can_drop
@@ -250,7 +251,10 @@ class Scheduler:
         left = tokens_to_snapshot(
             session.snapshots, start, self.images.most_tokens(number, positions, computes=computes)
         )
-        wanted = self._chunks.tokens(start, left, is_shared=self._batches.decoding > 0)
+        session.new_tokens = max(session.new_tokens, len(session.record.token_ids) - start)
+        wanted = self._chunks.tokens(
+            start, left, is_shared=self._batches.decoding > 0, prompt_tokens=session.new_tokens
+        )
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
@@ -370,7 +374,9 @@ class Scheduler:
         pending = self._pending.answered(step, now)
         control = pending.control
         if control.rows:
-            self._shares.charge(pending.sessions, pending.seconds)
+            generated = (len(self._running[each].generated) for each in pending.sessions if each in self._running)
+            weight = decode_weight(min(generated, default=0), self._stages) if pending.is_decode else 1
+            self._shares.charge(pending.sessions, weight * pending.seconds)
         if control.recalls or control.restore:
             self._reported(control, answer.kept)
         elif control.samples:
@@ -379,6 +385,7 @@ class Scheduler:
             ((number, position, count),) = control.rows
             if not pending.is_overlooked:
                 self._chunks.observe(position, count, pending.seconds)
+                self._pending.timeout.fixed_seconds = self._chunks.fixed_seconds
             if session := self._running.get(number):
                 session.prefilled_tokens = position + count
                 _report(session)
@@ -423,7 +430,7 @@ class Scheduler:
         number = restore.session if restore else control.rows[0][0]
         if (resuming := self._admission.resuming().get(number)) is None or (restore and not restore.collects):
             return
-        tokens, chunk_tokens = len(self._running[number].record.token_ids), self._chunks.most_shared_tokens
+        tokens, chunk_tokens = len(self._running[number].record.token_ids), self._chunks.most_resumed_tokens
         if restore:
             resuming.restored(restore, kept, tokens, chunk_tokens)
         else:
@@ -455,7 +462,7 @@ def _draft_source(load: LoadSeat, stepper: PipelineStage) -> DraftSource:
 def max_step_tokens(load: LoadSeat) -> int:
     """Tokens of the largest step that a stage accepts. First stages of earlier releases prefill several prompts in one step."""
     concurrency = load.placement.concurrency
-    return max(concurrency, min(PROMPTS_AT_ONCE, concurrency) * load.prefill_chunk_tokens)
+    return max(concurrency, min(PROMPTS_AT_ONCE, concurrency) * load.chunk_tokens)
 
 
 def _report(session: ScheduledSession, *, waiting: bool = False) -> None:

@@ -165,7 +165,7 @@ class PrefillWorker:
         load = self._load
         is_fused = load.in_flight is not None and load.in_flight.fuses_attention
         contexts = 1 if is_fused else -(-self._most_tokens(prompt) // load.placement.context_tokens)
-        return max(1, load.prefill_chunk_tokens // contexts)
+        return max(1, load.chunk_tokens // contexts)
 
     def _restore(self, prompt: _Prompt, position: int) -> None:
         counters, disk, most_tokens = self._counters, prompt.disk, self._most_tokens(prompt)

@@ -104,6 +104,8 @@ class StepTimeout:
         """The longest time of a prefill step through all stages."""
         self._expected_seconds = 0.0
         """Time of one token in the first stage, measured by its warm-up."""
+        self.fixed_seconds = 0.0
+        """The part of a chunk's time in a stage that a short chunk takes too."""
 
     def expect(self, seconds_per_token: float) -> None:
         self._expected_seconds = seconds_per_token
@@ -113,6 +115,8 @@ class StepTimeout:
         mean = self._prefill if chunk_tokens else self._decode
         factor = context_factor(context_tokens, mean.context_tokens)
         usual = factor * mean.seconds * (max(chunk_tokens, LEAST_CHUNK_TOKENS) * self._stages if chunk_tokens else 1)
+        if chunk_tokens and usual:
+            usual = max(usual, self.fixed_seconds * self._stages)
         if mean.seen >= FIRST_STEPS:
             trip = self._decode.seconds
             return max(FLOOR_SECONDS, FACTOR * max(usual, trip), min(_LOSS_FACTOR * trip, _LOSS_SECONDS))

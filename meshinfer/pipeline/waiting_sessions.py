@@ -46,11 +46,15 @@ class ScheduledSession:
     was_preempted: bool = False
     generated: list[int] = field(default_factory=list[int])
     """The tokens that followed those of `record`."""
+    new_tokens: int = field(default=0, kw_only=True)
+    """The part of its prompt that has to be computed, from its first chunk on."""
     prefilled_tokens: int = 0
     """The progress that its origin was told last."""
     snapshots: tuple[int, ...] = ()
     """The positions at which the stages take snapshots of it. Set when it is admitted."""
     phase: SessionPhase = "waiting"
+    leaders: dict[int, int] = field(default_factory=dict[int, int], kw_only=True)
+    """The older sessions that compute the start of its prompt, by number, with the length of that."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """What it needs of the KV pool, with `held_tokens` in its cache."""

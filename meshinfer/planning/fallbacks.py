@@ -21,9 +21,11 @@ from functools import partial
 from typing import TypeVar, get_args
 
 from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
+from meshinfer.planning.chunks import LARGEST_CHUNK_TOKENS, uploads_experts, with_fitting_chunk, with_usual_chunk
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engine_choice import best_engines, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, combinations, engines_of, on_engines
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
 from meshinfer.planning.mtp import is_head_worth_it, with_head
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
@@ -71,6 +73,25 @@ class LastResort:
 
 
 # --- optional parts -----------------------------------------------------------------------------
+
+
+def _choose_chunk(query: PlanQuery, search: Search) -> Preview:
+    """Where experts are uploaded, leave room for large prefill chunks, unless that is clearly slower or takes a further node."""
+    usual = search(query)
+    if not usual.plans or not uploads_experts((best := usual.plans[0]).placement) or best.placement == query.running:
+        return usual
+    if any(query.topology.by_id[node].prefill_chunk_tokens != PREFILL_CHUNK_TOKENS for node in best.placement.node_ids):
+        return usual
+    for tokens in (LARGEST_CHUNK_TOKENS, LARGEST_CHUNK_TOKENS // 2):
+        if best.placement.chunk_tokens >= tokens:
+            break
+        roomy = search(replace(query, prefill_chunk_tokens=tokens))
+        gains = roomy.plans and roomy.plans[0].placement.chunk_tokens > max(
+            PREFILL_CHUNK_TOKENS, best.placement.chunk_tokens
+        )
+        if gains and is_head_worth_it(roomy.plans[0], best):
+            return roomy
+    return usual
 
 
 def _choose_snapshots(query: PlanQuery, search: Search) -> Preview:
@@ -231,6 +252,7 @@ def permit_8_bits(constraints: Constraints) -> Constraints:
 # --- the table ----------------------------------------------------------------------------------
 
 FALLBACKS = (
+    SearchFallback("smaller prefill chunks", _choose_chunk),
     SearchFallback("fewer snapshots", _choose_snapshots, with_snapshots),
     SearchFallback("no MTP head", _choose_head, _trim_head),
     SearchFallback("another engine", _choose_engines),
@@ -259,10 +281,11 @@ def search_with_fallbacks(query: PlanQuery, search: Search) -> Preview:
 
 def trimmed(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> Placement:
     """A posted, repaired or resized placement with the optional parts for which its `nodes` have the memory."""
+    largest, placement = placement.chunk_tokens, with_usual_chunk(placement)
     for row in reversed(_rows(SearchFallback)):  # what is given up last gets its memory first
         if row.trim:
             placement = row.trim(card, placement, nodes, chunk_tokens)
-    return placement
+    return with_fitting_chunk(card, replace(placement, chunk_tokens=largest), nodes, chunk_tokens)
 
 
 def pool_steps(pools: Sequence[T], usual: int | None, *, evicts: bool) -> list[Sequence[T]]:

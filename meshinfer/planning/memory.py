@@ -81,7 +81,7 @@ def seat_memory(
     """
     seat = placement.seats[seat_index]
     card = with_vision(card, wanted=placement.vision)
-    prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
+    prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     if placement.engine_of(seat) == LLAMA_ENGINE:
         pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
         card = card if placement.mtp else without_mtp(card)
@@ -268,6 +268,9 @@ def activation_bytes(
         copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
         scores = copies * heads * chunk * context_tokens * element
         peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
+        # Each expert's input and output. Up to the usual chunk the margins cover them, and earlier releases plan without.
+        routed = 2 * max(card.layers[index].experts_per_token for index in distinct.values()) * card.hidden_size
+        peak += routed * max(0, chunk - PREFILL_CHUNK_TOKENS) * element
     if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
         decoded = with_kv_format(card, "f32")
         peak += max(

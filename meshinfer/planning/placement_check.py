@@ -11,6 +11,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up, sum_seconds
+from meshinfer.planning.chunks import expected_chunk_tokens, with_best_chunk
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, offers
@@ -266,6 +267,12 @@ def predict_placement(
                 work=work(max(node.arithmetic for node in nodes), kv_format),
             )
         )
+    prefill_chunk_tokens = placement.chunk_tokens or prefill_chunk_tokens
+    if min(placement.chunk_tokens, workload.typical[0]) > PREFILL_CHUNK_TOKENS:
+        prefill_chunk_tokens = expected_chunk_tokens(
+            card, placement, topology.nodes, prefill_chunk_tokens, workload.typical[0]
+        )
+    workload = replace(workload, chunk_tokens=min(workload.chunk_tokens, prefill_chunk_tokens))
     terms = ObjectiveTerms.of(workload, prefill_chunk_tokens)
 
     def forward(before: StageAt) -> Callable[[NodeId, NodeId], int]:
@@ -303,6 +310,7 @@ def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[i
     placement = problem.placement(stages, positions)
     placement = with_head(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     placement = with_snapshots(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
+    placement = with_best_chunk(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     memory = memory_in_turn(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     prediction = predict_placement(
         placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens

@@ -12,7 +12,7 @@ from statistics import fmean
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning import plan_texts
-from meshinfer.planning.cost import chunks_of, scheduled_chunk_tokens
+from meshinfer.planning.chunks import expected_chunk_tokens
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import plan_for, predict_placement
 from meshinfer.planning.query import PlanQuery
@@ -87,10 +87,10 @@ def for_recent_requests(query: PlanQuery, sizes: RequestSizes | None) -> Preview
     if sizes is None or asked.has_chosen_sizes or not is_default or query.card.embedder or not usual.plans:
         return usual
     best = usual.plans[0]
-    assert best.prediction is not None
-    _, tokens = chunks_of(best.prediction.prompt_tokens, query.prefill_chunk_tokens)
-    token_seconds = fmean(stage.chunk_seconds for stage in best.prediction.stages) / tokens
-    chunk_tokens = scheduled_chunk_tokens(token_seconds, query.prefill_chunk_tokens)
+    most_tokens = best.placement.chunk_tokens or query.prefill_chunk_tokens
+    chunk_tokens = expected_chunk_tokens(
+        query.card, best.placement, query.topology.nodes, most_tokens, sizes.prompt_tokens
+    )
     query = replace(query, workload=replace(_with_sizes(asked, sizes), chunk_tokens=chunk_tokens))
     if len(best.placement.seats) == 1 and asked.objective == "latency":
         return _on_same_node(query, usual)

@@ -29,6 +29,7 @@ from dataclasses import dataclass, replace
 from itertools import islice, product
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.chunks import uploads_experts, with_usual_chunk
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import cut_points, engines_on, offers, on_engines
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_room_for
@@ -232,7 +233,7 @@ def with_fitted_cuts(
     pipeline, cuts = replace(pipeline, snapshots=min(pipeline.snapshots, USUAL_SNAPSHOTS)), list(cuts)
 
     def fits(seat: Seat) -> bool:
-        alone = replace(pipeline, seats=(seat,))
+        alone = replace(with_usual_chunk(pipeline), seats=(seat,))
         return not seat_memory(card, alone, 0, topology.by_id[seat.node_id], chunk_tokens).shortfall_bytes
 
     def seat_at(index: int) -> Seat:
@@ -271,10 +272,12 @@ def with_engines(
     if placement.strategy != "pipeline":
         return seats
     workload, constraints = Workload(placement.context_tokens, placement.concurrency), Constraints.like(placement)
+    chunks = [placement.chunk_tokens] if placement.chunk_tokens > chunk_tokens and uploads_experts(placement) else []
+    chunks.append(chunk_tokens)
     settled = [index for index in range(len(seats)) if index not in replaced]
     for index in replaced:
         seat, node = seats[index], topology.by_id[seats[index].node_id]
-        so_far = replace(placement, seats=tuple(seats), snapshots=0)
+        so_far = replace(placement, seats=tuple(seats), snapshots=0, chunk_tokens=0)
         for other in settled:
             if seats[other].node_id == seat.node_id:
                 node = beside(node, seat_memory(card, so_far, other, node, chunk_tokens))
@@ -291,14 +294,15 @@ def with_engines(
         )
         if engines:
             derived = on_engines(with_vision(card, wanted=placement.vision), engines)
-            # The devices leave room for an MTP head only if the seat then fits.
-            for each in (derived, without_mtp(derived)) if placement.mtp else (without_mtp(derived),):
-                problem = Problem(topology, each, workload, constraints, [node], chunk_tokens, engines=engines)
+            # The devices leave room for an MTP head and for large chunks only if the seat then fits.
+            cards = (derived, without_mtp(derived)) if placement.mtp else (without_mtp(derived),)
+            for each, tokens in product(cards, chunks):
+                problem = Problem(topology, each, workload, constraints, [node], tokens, engines=engines)
                 chosen = problem.seat(0, problem.bounds.index(seat.start), problem.bounds.index(seat.end))
                 engine = chosen.engine or DEFAULT_ENGINE
                 seats[index] = replace(chosen, engine="" if engine == placement.engine else engine)
                 tried = replace(so_far, seats=tuple(seats))
-                if not seat_memory(each, tried, index, node, chunk_tokens).shortfall_bytes:
+                if not seat_memory(each, tried, index, node, tokens).shortfall_bytes:
                     break
         settled.append(index)
     return seats

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from meshinfer.planning.chunks import uploads_experts, with_usual_chunk
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.placement_check import validate_placement
@@ -41,14 +42,15 @@ def grown(
 ) -> Placement:
     """`placement` with a pool of `tokens`, or as near as `nodes` allow. Its own memory must be free on them.
 
-    It keeps the usual snapshots, its MTP head and its vision encoder.
+    It keeps the usual snapshots, its MTP head and its vision encoder, and its large chunks if it uploads experts.
     """
     kept = replace(placement, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+    least = kept if uploads_experts(kept) else with_usual_chunk(kept)
     most = with_pool(Workload(placement.context_tokens, placement.concurrency), tokens, context_limit(card))
     contexts = range(most.context_tokens, placement.context_tokens, -CONTEXT_STEP)
 
     def fits(context: int) -> bool:
-        memory = memory_in_turn(card, replace(kept, context_tokens=context), nodes, chunk_tokens)
+        memory = memory_in_turn(card, replace(least, context_tokens=context), nodes, chunk_tokens)
         return not any(seat.shortfall_bytes for seat in memory)
 
     index = 0 if contexts and fits(contexts[0]) else bisect_left(contexts, True, key=fits)
@@ -129,4 +131,8 @@ def _with_room_for(query: PlanQuery, like: Placement, tokens: int) -> Plan | Non
     """The best seats for a pool of `tokens`. They get the pool of `like`, and its optional parts as far as those fit."""
     found = plan_for(replace(query, workload=with_pool(query.workload, tokens, context_limit(query.card)))).plans
     parts = {"context_tokens": like.context_tokens, "mtp": like.mtp, "vision": like.vision}
-    return checked(query, replace(found[0].placement, **parts)) if found else None
+    if not found:
+        return None
+    seats = found[0].placement
+    chunk_tokens = seats.chunk_tokens if uploads_experts(seats) else max(seats.chunk_tokens, like.chunk_tokens)
+    return checked(query, replace(seats, chunk_tokens=chunk_tokens, **parts))

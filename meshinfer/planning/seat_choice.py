@@ -142,12 +142,13 @@ class NodeEngines:
     def _on(self, device_id: str, experts: ExpertPlace = "") -> StageHost:
         """The times of all layers on a device, by layer."""
         if (device_id, experts) not in self._times:
+            gpu = None if device_id == CPU_DEVICE else self._rates[device_id]
             traits = replace(
                 self._traits,
                 rates=self._rates[device_id],
                 arithmetic=ARITHMETIC,
                 kv_format=self._needs.kv_format,
-                experts=expert_speed(self._node, self._rates[CPU_DEVICE], experts) if experts else None,
+                experts=expert_speed(self._node, self._rates[CPU_DEVICE], experts, gpu) if experts else None,
             )
             self._times[device_id, experts] = replace(self._by_layer.times(traits), engine=LLAMA_ENGINE)
         return self._times[device_id, experts]

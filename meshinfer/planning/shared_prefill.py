@@ -155,6 +155,7 @@ def helper_placement(placement: Placement, seats: Sequence[Seat], tokens: int) -
         mtp=False,
         vision=False,
         snapshots=0,
+        chunk_tokens=0,
     )
 
 

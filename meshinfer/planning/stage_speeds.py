@@ -20,6 +20,9 @@ from meshinfer.topology.speed import LEAST_RATE, NodeSpeed
 
 ExpertPlace = Literal["", "ram", "disk"]
 """Empty: on the device of their layer."""
+_UPLOAD_BYTES_PER_SECOND, _UPLOADED_EFFICIENCY = 37e9, 0.5
+"""Fitted to one published `llama-bench` run of gpt-oss-120b on an RTX 3090: 380, 1,113 and 1,682 tokens/s with chunks of 512,
+2,048 and 4,096. The rate exceeds that of PCIe, because real routers use fewer experts than the cost model's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +51,21 @@ def layer_runs(start: int, end: int, offload: Offload) -> list[LayerRun]:
     return runs
 
 
-def expert_speed(node: NodeCard, cpu: NodeRates, place: ExpertPlace) -> NodeSpeed | None:
-    """The speed of experts in this place. Those on the disk are read for every use, although the page cache may have some."""
-    if place != "disk":
-        return cpu.layers if place else None
+def expert_speed(node: NodeCard, cpu: NodeRates, place: ExpertPlace, gpu: NodeRates | None = None) -> NodeSpeed | None:
+    """The speed of experts in this place. Those on the disk are read for every use, although the page cache may have some.
+
+    The CPU decodes with them. For a prefill chunk, llama.cpp uploads them to the `gpu` of their layer.
+    """
+    if not place:
+        return None
+    speed = cpu.layers
+    if gpu:
+        flops = _UPLOADED_EFFICIENCY * gpu.layers.flops_per_second
+        speed = replace(speed, flops_per_second=flops, pass_bytes_per_second=_UPLOAD_BYTES_PER_SECOND)
+    if place == "ram":
+        return speed
     disk = quantise(node.disk_bytes_per_second) if node.disk_bytes_per_second >= LEAST_RATE else UNMEASURED_DISK
-    return replace(cpu.layers, stream_bytes_per_second=1 / (1 / disk + 1 / cpu.layers.stream_bytes_per_second))
+    return replace(speed, stream_bytes_per_second=1 / (1 / disk + 1 / speed.stream_bytes_per_second))
 
 
 def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
@@ -68,6 +80,7 @@ def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Sea
     # Each device that takes part in a step has to be started and waited for.
     overhead = sum(each.layers.step_overhead_seconds for each in rates.values())
     cpu = rates.get(CPU_DEVICE, last)
+    gpus = {device_id: each for device_id, each in rates.items() if device_id != CPU_DEVICE}
     return StageAt(
         start=seat.start,
         end=seat.end,
@@ -80,7 +93,12 @@ def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Sea
             with_kv_format(card, llama_kv_format(card, placement.kv_format)), ARITHMETIC, placement.activations
         ),
         runs=tuple(
-            DeviceRun(run.start, run.end, rates[run.device_id].layers, expert_speed(node, cpu, run.experts))
+            DeviceRun(
+                run.start,
+                run.end,
+                rates[run.device_id].layers,
+                expert_speed(node, cpu, run.experts, gpus.get(run.device_id)),
+            )
             for run in runs
         ),
     )

@@ -31,6 +31,7 @@ from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
@@ -197,6 +198,7 @@ class Cluster:
             runner_overhead_bytes=self._overhead_bytes,
             encodes_activations=True,
             rolls_back=True,
+            prefill_chunk_tokens=self._settings.get("prefill_chunk_tokens", PREFILL_CHUNK_TOKENS),
             tensor_groups=True,
             stores_cache=True,
             salts_cache=True,

@@ -357,6 +357,8 @@ class NodeCard:
     """How often macOS has lately ended its GPU's work. Each time halves the prefill chunks of its instances."""
     idle_ram_bytes: Count = field(default=0, kw_only=True)
     """Beside a discrete GPU: the RAM that llama.cpp could have used at the agent's start. 0 for earlier releases."""
+    prefill_chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, kw_only=True)
+    """Its setting. 0: an earlier release, which ignores `Placement.chunk_tokens`."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

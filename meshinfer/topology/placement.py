@@ -150,12 +150,15 @@ class Placement:
     """Above 0, it was added for speed, beside an instance with a lower number. Not part of the id."""
     needed_tokens: Annotated[int, between(0, 2**63 - 1)] = field(default=0, compare=False)
     """The pool that this model's requests have needed. Later placements leave room for it. Not part of the id."""
+    chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, compare=False)
+    """The largest prefill chunk, for which every seat has memory (`planning.chunks`). 0: each node's setting. Not part of
+    the id."""
 
     def to_json(self) -> dict[str, Any]:
         """Its fields, without the defaults of those for engines and KV formats: earlier releases reject unknown fields."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
-        defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0}
+        defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0, "chunk_tokens": 0}
         for seat, each in zip(self.seats, fields["seats"], strict=True):
             if not seat.engine:
                 each.pop("engine", None)

@@ -8,11 +8,12 @@ the weights, so a node has one `NodeSpeed` per format.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Annotated
 
-from meshinfer.base.bounds import between, sized
+from meshinfer.base.bounds import between, finite, sized
 from meshinfer.topology.arithmetic import Arithmetic
 
 FLOAT_KINDS = ("float32", "bfloat16", "float16")
@@ -61,6 +62,24 @@ class RecurrenceSpeed:
     @property
     def times(self) -> tuple[float, float, float, float]:
         return self.layer_seconds, self.step_element_seconds, self.token_seconds, self.token_element_seconds
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkCost:
+    """The time of a prefill chunk in a pipeline's slowest stage: `fixed_seconds + tokens × token_seconds`."""
+
+    fixed_seconds: Annotated[float, finite(0)] = 0.0
+    token_seconds: Annotated[float, finite(0)] = 0.0
+    other_stages: Annotated[float, finite(0)] = 0.0
+    """The time of all other stages together, as a multiple of that."""
+
+    def overlapping_tokens(self, prompt_tokens: int) -> int:
+        """The power of two above which chunks of this prompt leave stages idle for longer than they save."""
+        if not (prompt_tokens and self.other_stages and self.token_seconds):
+            return 2**31
+        # The minimum of (prompt / size + other stages) × (fixed + size × token), rounded to the nearest power.
+        best = math.sqrt(2 * prompt_tokens * self.fixed_seconds / (self.other_stages * self.token_seconds))
+        return 1 << (max(1, int(best)).bit_length() - 1)
 
 
 @dataclass(frozen=True, slots=True)

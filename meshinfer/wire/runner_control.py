@@ -12,6 +12,7 @@ from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId
 from meshinfer.topology.card import Epoch
 from meshinfer.topology.placement import Placement
+from meshinfer.topology.speed import ChunkCost
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.messages import ChannelOffer, ChannelRole
 
@@ -36,6 +37,7 @@ class StepsInFlight:
     """The most `NodeCard.gpu_interruptions` among the seats."""
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """Of all stages together. The first steps after idling may have to page them in."""
+    chunk_cost: ChunkCost = field(default_factory=ChunkCost, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,11 @@ class LoadSeat:
     """No channels will be opened before a `Rebind`. The runner warms up meanwhile."""
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """Of its stage, with all tensor ranks."""
+
+    @property
+    def chunk_tokens(self) -> int:
+        """The largest prefill chunk of this epoch."""
+        return self.placement.chunk_tokens or self.prefill_chunk_tokens
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""

@@ -35,8 +35,8 @@ def test_a_short_question_passes_many_long_prompts(stages: int):
 @pytest.mark.parametrize("stages", [1, 3])
 def test_a_long_prompt_and_decoding_sessions_both_get_a_share(stages: int):
     (done,), decoded, _ = TimedPipeline(SMALL_MODEL, stages, 4).run([LONG, (0.0, 8, 1000), (0.0, 8, 1000)])
-    assert done < 3 * seconds_alone(stages, LONG)
-    assert sum(at < done for at in decoded) * SMALL_MODEL.decode_seconds(1) > done / 4
+    assert done < 2 * seconds_alone(stages, LONG)
+    assert sum(at < done for at in decoded) * SMALL_MODEL.decode_seconds(1) > done / 6
 
 
 def test_a_lone_prompt_keeps_all_stages_busy():

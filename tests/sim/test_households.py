@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 import trio
 
+from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.workload import Workload
 from meshinfer.testing.witness import run_repeatably
 from meshinfer_testing.households import HOUSEHOLDS, Household
 from meshinfer_testing.timed_mesh import SimLan
@@ -73,3 +77,33 @@ def test_replicas_leave_a_slow_link_to_the_prefill(name: str) -> None:
 
     run_repeatably(run, 1)
     assert 0.9 * seconds[0] <= seconds[1]
+
+
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["gpt-oss-120b", "Llama-70B"]))
+def test_a_response_at_most_doubles_the_time_of_a_prefill(name: str) -> None:
+    async def run() -> None:
+        async with Household(name, disk_cache=False).serving() as mesh, trio.open_nursery() as nursery:
+            alone = await mesh.respond(mesh.text(4000), 1)
+            nursery.start_soon(mesh.respond, mesh.text(20), 6000)
+            await trio.sleep(3)
+            mesh.decoded_at.clear()
+            began = trio.current_time()
+            beside = await mesh.respond(mesh.text(4000), 1)
+            nursery.cancel_scope.cancel()
+            assert beside.seconds <= 2 * alone.seconds
+            assert max(after - before for before, after in pairwise([began, *mesh.decoded_at])) < 5
+
+    run_repeatably(run, 1)
+
+
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["gpt-oss-120b"]))
+def test_a_long_prefill_takes_the_predicted_time(name: str) -> None:
+    async def run() -> None:
+        async with Household(name, disk_cache=False).serving() as mesh:
+            response = await mesh.turn(30_000, 1)
+            asked = Workload(30_000, 4, 30_000, 1, has_chosen_sizes=True)
+            predicted = predict_placement(mesh.placements[-1], mesh.nodes[0].mesh.topology(), mesh.model, asked)
+            assert predicted.ttft_seconds == pytest.approx(response.first_seconds, rel=0.25)
+            assert name != "gpt-oss-120b" or mesh.placements[-1].chunk_tokens >= 2048
+
+    run_repeatably(run, 1)

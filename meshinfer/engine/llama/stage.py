@@ -73,7 +73,7 @@ class LlamaStage(PipelineStage):
 
     def __init__(self, layers: LayerRange, load: LoadSeat, files_pending: Callable[[], bool] = lambda: False) -> None:
         placement, traits = load.placement, CacheTraits.of(layers)
-        self._layers, self._traits, self._chunk_tokens = layers, traits, load.prefill_chunk_tokens
+        self._layers, self._traits, self.chunk_tokens = layers, traits, load.chunk_tokens
         self._kv_format: KvFormat = placement.kv_format
         self._files_pending = files_pending
         self.set_vision(load)
@@ -166,7 +166,7 @@ class LlamaStage(PipelineStage):
         return ContextSize(
             cells=max_rows * context_tokens,
             sequences=min(sequences, MOST_SEQUENCES - has_spare_id),
-            step_tokens=max(self._chunk_tokens, 1 + MOST_GUESSED, self._bidirectional_tokens),
+            step_tokens=max(self.chunk_tokens, 1 + MOST_GUESSED, self._bidirectional_tokens),
             logit_rows=1 + MOST_GUESSED,
             kv_format=self._kv_format,
             has_spare_id=has_spare_id,

@@ -25,7 +25,9 @@ import trio
 from meshinfer.base.errors import BadInput, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.planning.chunks import with_usual_chunk
 from meshinfer.planning.engines import engines_on, free_for
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
 from meshinfer.planning.room import grown
@@ -152,7 +154,8 @@ class PoolGrowth:
     ) -> list[Place]:
         """`asks` for the same seats, limited to the largest pool that costs no snapshots, MTP head or vision encoder.
 
-        If that is too small for what `is_needed`, snapshots go first: without its head, llama.cpp has to load again.
+        If that is too small for what `is_needed`, large chunks and then snapshots go first: without its head, llama.cpp has to
+        load again.
         """
         node, old = self._this_node, instance.placement
         with suppress(UnknownModel, PeerLost):
@@ -163,8 +166,11 @@ class PoolGrowth:
         if not asks or len(cards) < len(old.node_ids):
             return asks
         first, usual = asks[0], min(old.snapshots, USUAL_SNAPSHOTS)
-        for snapshots in range(usual, -1, -1) if is_needed else [usual]:
-            kept = replace(old, snapshots=snapshots, channel=DIRECT)
+        halves = (old.chunk_tokens >> count for count in (1, 2))
+        poorer = [replace(old, chunk_tokens=tokens) for tokens in halves if tokens > PREFILL_CHUNK_TOKENS]
+        poorer += [replace(with_usual_chunk(old), snapshots=count) for count in range(usual, -1, -1)]
+        for variant in [old, *poorer] if is_needed else [old]:
+            kept = replace(variant, channel=DIRECT)
             terms = first.workload.pool_tokens, cards, card, node.settings.prefill_chunk_tokens
             largest: Placement = await node.in_thread(partial(grown, kept, *terms))
             if largest.pool_tokens >= first.least_pool_tokens:

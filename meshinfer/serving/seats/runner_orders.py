@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshinfer.planning.chunks import chunk_cost
 from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
 from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import predict_placement
@@ -13,6 +14,7 @@ from meshinfer.serving.seats.runner_progress import offload_seconds
 from meshinfer.serving.seats.seat_states import ROLES
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.speed import ChunkCost
 from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
 
 
@@ -20,7 +22,8 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
     """The first order of a runner."""
     key, placement, card = held.key, held.placement, held.card
     settings, own = this_node.settings, this_node.own_card()
-    terms = placement.context_tokens, placement.concurrency, own.arithmetic, settings.prefill_chunk_tokens
+    chunk_tokens = placement.chunk_tokens or settings.prefill_chunk_tokens
+    terms = placement.context_tokens, placement.concurrency, own.arithmetic, chunk_tokens
     return LoadSeat(
         model_path=str(path),
         instance_id=key.instance_id,
@@ -84,6 +87,7 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
     rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
+    is_measured = not any(stage.assumed for stage in predicted.stages)
     return StepsInFlight(
         micro_batches,
         predicted.chunks_in_flight,
@@ -91,5 +95,6 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
         compile_seconds,
         rolls_back=rolls_back,
         weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic),
+        chunk_cost=chunk_cost(held.card, placement, topology.nodes) if is_measured else ChunkCost(),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),
     )

@@ -1,0 +1,47 @@
+"""The largest prefill chunk belongs to the placement, and never makes one impossible."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook
+
+EXPERTS, DENSE = gguf_model(48, 2048, 768, experts=128, used=8), gguf_model(64, 5120, 27_648)
+PC = replace(gaming_pc(), prefill_chunk_tokens=512)
+LONG = Workload(prompt_tokens=12_000, has_chosen_sizes=True)
+
+
+def planned(node: NodeCard, workload: Workload = LONG) -> Plan:
+    return plan(Topology.of([node], ()), EXPERTS, workload, Constraints()).plans[0]
+
+
+def test_experts_in_ram_get_large_chunks_and_their_memory() -> None:
+    large, usual = planned(PC), planned(replace(PC, prefill_chunk_tokens=0))
+    assert large.placement.seats[0].offload.cpu_expert_layers
+    assert (large.placement.chunk_tokens >= 2048, usual.placement.chunk_tokens) == (True, 0)
+    assert large.memory[0].activation_bytes > usual.memory[0].activation_bytes
+    assert large.objective_seconds < usual.objective_seconds
+    assert planned(PC, Workload()).placement.chunk_tokens == large.placement.chunk_tokens
+
+
+def test_chunks_shrink_before_a_placement_is_refused() -> None:
+    placement = planned(replace(PC, prefill_chunk_tokens=0)).placement
+    found = validate_placement(replace(placement, chunk_tokens=4096), Topology.of([PC], ()), EXPERTS)
+    assert isinstance(found, Plan)
+    assert found.placement.chunk_tokens < 4096
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"), [((512, 512), 0), ((128, 16), 16), ((1024, 512), 1024), ((512, 64), 64), ((1024, 0), 0)]
+)
+def test_nodes_with_different_settings_agree(settings: tuple[int, int], expected: int) -> None:
+    nodes = [replace(macbook(f"mac{index}"), prefill_chunk_tokens=each) for index, each in enumerate(settings)]
+    (best, *_) = plan(Topology.of(nodes, ()), DENSE, Workload(), Constraints()).plans
+    assert (len(best.placement.seats), best.placement.chunk_tokens) == (2, expected)
