@@ -9,7 +9,7 @@ A preempted session waits again. A session ends in any phase when it is cancelle
 sessions that already produced tokens go first: their clients have read part of the answer. If no slot is free, such a
 session preempts one that has produced no token yet, which then waits again. For a few seconds after a repair, new
 sessions also leave slots free for interrupted ones (`pipeline.prefix_cache.HOLD_SECONDS`).
-The queue is in `pipeline.waiting_sessions`.
+A session whose prefix another one is computing waits for that, whatever their origins. The queue is in `pipeline.waiting_sessions`.
 
 **One KV pool.** A session also waits until it fits into the pool (`planning.kv_pool`). Before a step that would overfill
 the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
@@ -28,6 +28,7 @@ from meshinfer.pipeline.fair_share import FairShare
 from meshinfer.pipeline.image_encoding import ImageEncoding
 from meshinfer.pipeline.image_positions import hit_end
 from meshinfer.pipeline.pending_steps import PendingSteps
+from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.resume import ResumedSession
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
 from meshinfer.pipeline.stage import PipelineStage
@@ -42,6 +43,8 @@ log = logging.getLogger(__name__)
 LONG_PROMPT_TOKENS = 512
 """A first stage that has joined in a repair asks the others about prompts of this length, even without a hit of its own. That takes
 one traversal of the pipeline: less than 1 % of their prefill."""
+_COMMON_TOKENS = 256
+"""The shortest common prefix that is worth waiting for. Its last block and snapshot are stored this many tokens later."""
 
 
 class SessionAdmission:
@@ -98,7 +101,31 @@ class SessionAdmission:
         self._numbers += 1
         has_begun = record.emitted > 0 or (record.resumed and self._is_kept(record))
         age = 0 if has_begun else 1, self._numbers
-        self.waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age))
+        leaders = {} if has_begun else self._leaders(record)
+        self.waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age, leaders=leaders))
+
+    def _leaders(self, own: OpenSession) -> dict[int, int]:
+        """The sessions that are about to store a prefix of this prompt which the prefix cache lacks."""
+        if not (own.shares_caches and self._stepper.reader):
+            return {}
+        prompts = {one.number: one.record for one in (*self.waiting, *self.running.values()) if not one.generated}
+        common = {
+            number: length
+            for number, other in prompts.items()
+            if other.shares_caches and other.stores_cache and other.cache_salt == own.cache_salt
+            if (length := shared_length(own.token_ids, other.token_ids)) >= _COMMON_TOKENS
+        }
+        cached = self._cached_length(own) if common else 0
+        return {number: length for number, length in common.items() if length >= cached + _COMMON_TOKENS}
+
+    def is_following(self, session: ScheduledSession) -> bool:
+        """Whether a session waits while another one computes the start of its prompt."""
+        return any(
+            (leader := self.running.get(number))
+            and not leader.generated
+            and leader.prefilled_tokens < length + _COMMON_TOKENS
+            for number, length in session.leaders.items()
+        )
 
     def admit_waiting(self, now: float) -> bool:
         """Admit the sessions that fit. False if a step has to carry the unsent ends first: a session may continue one."""
@@ -120,6 +147,7 @@ class SessionAdmission:
         kept = self._stepper.sessions
         has_slot = len(self.running) + kept.places_held(now) < self._max_running
         waiting = [one for one in self.waiting.in_order(self.running.values()) if has_slot or one.has_begun]
+        waiting = [one for one in waiting if not self.is_following(one)]
         index = self._pool.next_admitted((one.claim() for one in waiting), self._claims(), kept.tokens_held(now))
         return None if index is None else waiting[index]
 

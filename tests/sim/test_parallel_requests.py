@@ -107,6 +107,25 @@ def test_simultaneous_requests_compute_their_common_prefix_once() -> None:
     play(TimedMesh(ONE), scenario)
 
 
+@pytest.mark.parametrize("cancels_first", [False, True])
+def test_three_origins_compute_their_common_prefix_once(cancels_first: bool) -> None:
+    async def scenario(mesh: TimedMesh) -> None:
+        system, cached = mesh.text(2048), list[int]()
+
+        async def ask(origin: int) -> None:
+            await trio.sleep(0.3 * origin)
+            with trio.move_on_after(1 if cancels_first and not origin else 600):
+                response = await mesh.respond(system + mesh.text(100), 2, mesh.nodes[origin])
+                cached.append(response.tokens[0].cached_tokens)
+
+        async with trio.open_nursery() as nursery:
+            for origin in range(3):
+                nursery.start_soon(ask, origin)
+        assert sorted(cached)[1:] == [2048] * (1 if cancels_first else 2)
+
+    play(TimedMesh([*ONE, *[SimLaptop(1.0, 1)] * 2]), scenario)
+
+
 def test_short_conversations_are_replicated_only_after_the_burst() -> None:
     async def scenario(mesh: TimedMesh) -> None:
         await burst(mesh)
