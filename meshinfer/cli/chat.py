@@ -93,7 +93,7 @@ _Temperature = Annotated[
         help="0 selects greedy decoding, which suits small models. Reasoning models need about 0.6.",
     ),
 ]
-_Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same response.")]
+_Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same response, near ties aside.")]
 _Format = Annotated[
     str | None,
     typer.Option(

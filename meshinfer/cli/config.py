@@ -48,6 +48,7 @@ from meshinfer.transport.home_lock import agent_runs
 app = App(rich_markup_mode="markdown")
 
 _HIDDEN = "********"
+_COMMON = ("name", "memory", "models_dir", "context", "keep_alive", "api_host", "api_port", "api_key", "peers")
 
 
 def _setting_names(incomplete: str) -> list[str]:
@@ -71,20 +72,22 @@ def config(context: typer.Context, home: HomeOption = None, as_json: JsonOption 
 
 @app.command("list")
 def list_settings(context: typer.Context, home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """Show every setting with its value, its source and its description."""
+    """Show every setting with its value, its source and its description, the changed and common ones first."""
     place = _place(context, home)
     chosen, about = chosen_values(place), descriptions()
     if as_json:
         print_json({shown_name(field): _facts(field, chosen, about) for field in kinds()})
         return
-    table = Table("Setting", "Value", "Source", "Description", folds={"Description"})
-    for field in sorted(kinds(), key=lambda each: each not in chosen):
-        value, source = _effective(field, chosen)
-        summary = about.get(field, "").replace("`", "").partition(". ")[0].rstrip(".")
-        style = "bold" if field in chosen else ""
-        shown = printable(_explained(place, field, value)) or "-"
-        table.add_row(shown_name(field), shown, source, Text(summary, "dim"), style=style)
-    out.print(table, crop=False)
+    common = dict.fromkeys([*(field for field in kinds() if field in chosen), *map(field_named, _COMMON)])
+    for title, fields in (("Setting", common), ("Advanced setting", [each for each in kinds() if each not in common])):
+        table = Table(title, "Value", "Source", "Description", folds={"Description"})
+        for field in fields:
+            value, source = _effective(field, chosen)
+            summary = about.get(field, "").replace("`", "").partition(". ")[0].rstrip(".")
+            style = "bold" if field in chosen else ""
+            shown = printable(_explained(place, field, value)) or "-"
+            table.add_row(shown_name(field), shown, source, Text(summary, "dim"), style=style)
+        out.print(table, *[""] * (fields is common), crop=False)
     hint = f"File: {place / FILE_NAME}. To change a setting: `meshinfer config set NAME VALUE`"
     err.print(with_home(hint, place), style="dim", soft_wrap=True)
 

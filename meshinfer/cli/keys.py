@@ -21,7 +21,7 @@ from meshinfer.system.terminal import keeps_unicode
 app = App(
     rich_markup_mode="markdown",
     no_args_is_help=True,
-    help="Keys for clients. They generate, embed and list models at every node, and administer nothing.",
+    help="Keys for clients. A key allows inference at every node, but no administration.",
 )
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key, such as `phone`.")]

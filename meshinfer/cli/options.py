@@ -258,7 +258,7 @@ DraftOption = Annotated[
         parser=model_name,
         autocompletion=mesh_models,
         show_default="none",
-        help="Draft model for speculative decoding: a small model with the same vocabulary, or the model's MTP head. Output stays the same, and can be faster.",
+        help="Draft model for speculative decoding: a small model with the same vocabulary, or the model's MTP head. Output stays the same, near ties aside.",
     ),
 ]
 ActivationsOption = Annotated[

@@ -449,7 +449,7 @@ def _token(prediction: Any) -> str:
 
 
 def stages_table(prediction: Any, nodes: dict[str, Any]) -> Table:
-    headings = ("STAGE", "STEP", "COMPUTE", "ALL-REDUCE", "OVERHEAD", "PREFILL CHUNK", "STREAMS", "MULTIPLIES")
+    headings = ("STAGE", "STEP", "COMPUTE", "ALL-REDUCE", "OVERHEAD", "PREFILL CHUNK", "BANDWIDTH", "ARITHMETIC")
     table = Table(*headings, right=headings[1:])
     for stage in prediction["stages"]:
         parts = ("seconds", "compute_seconds", "link_seconds", "overhead_seconds", "chunk_seconds")

@@ -15,14 +15,16 @@ import json
 import os
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, Self
 
 import rich.table
 import typer
-from rich.console import Console, ConsoleDimensions, RenderableType
+from rich.console import Console, ConsoleDimensions, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.measure import Measurement
+from rich.padding import Padding
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError
@@ -35,6 +37,7 @@ _UNFOLDED_COLUMNS = 10_000
 
 _FOLDED_COLUMNS = 24
 """The minimum width of a column of text. In a narrower one, most lines would have a single word."""
+_GAP, _INDENT = "  ", 4
 
 _COMMAND_HERE = re.compile(r"`(meshinfer [^`]+)`(?! (?:\w+ )?(?:on|there)\b)")
 
@@ -103,8 +106,8 @@ err = _Output(stderr=True)
 class Table(rich.table.Table):
     """Rows under headings. On a narrow terminal only the columns in `folds` are folded.
 
-    Names, ids and figures stay whole, so that they can be searched and copied; the terminal continues a long row on its
-    next line. Print with `crop=False`.
+    Names, ids and figures stay whole, so that they can be searched and copied. Columns that do not fit continue below
+    their row, with their headings. Print with `crop=False`.
     """
 
     def __init__(self, *headings: str, right: Collection[str] = (), folds: Collection[str] = ()) -> None:
@@ -120,6 +123,41 @@ class Table(rich.table.Table):
         for column, cell in zip(self.columns, cells, strict=False):
             width = max(Measurement.get(out, options, each or "").maximum for each in (column.header, cell))
             column.min_width = max(column.min_width or 0, width if column.no_wrap else min(width, _FOLDED_COLUMNS))
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        ends = accumulate((column.min_width or 0) + len(_GAP) for column in self.columns)
+        count = max(1, sum(end - len(_GAP) <= options.max_width for end in ends))
+        if count >= len(self.columns):
+            yield from super().__rich_console__(console, options)
+            return
+        rows = zip(*(column.cells for column in self.columns), strict=True)
+        if self.show_header:
+            yield self._aligned([column.header for column in self.columns[:count]], "bold")
+        for row, cells in zip(self.rows, rows, strict=True):
+            yield self._aligned(cells[:count], row.style)
+            if lines := self._continued(cells, count, options.max_width - _INDENT):
+                yield Padding.indent(Group(*lines), _INDENT)
+
+    def _aligned(self, cells: Sequence[RenderableType], style: Any) -> rich.table.Table:
+        line = rich.table.Table(box=None, pad_edge=False, show_header=False)
+        for column in self.columns[: len(cells)]:
+            line.add_column(
+                justify=column.justify, min_width=column.min_width, max_width=column.min_width, no_wrap=column.no_wrap
+            )
+        line.add_row(*cells, style=style)
+        return line
+
+    def _continued(self, cells: Sequence[RenderableType], start: int, width: int) -> list[Text]:
+        lines: list[Text] = []
+        for column, cell in zip(self.columns[start:], cells[start:], strict=True):
+            if not cell:
+                continue
+            label = f"{column.header} " if column.header and column.no_wrap else ""
+            text = Text.assemble((label, "dim"), cell if isinstance(cell, Text) else str(cell))
+            if lines and lines[-1].cell_len + len(_GAP) + text.cell_len <= width:
+                text = Text.assemble(lines.pop(), _GAP, text)
+            lines.append(text)
+        return lines
 
 
 def warn(text: str) -> None:

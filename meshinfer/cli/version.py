@@ -14,7 +14,7 @@ from meshinfer.cli.terminal import out, print_json
 from meshinfer.transport.vendored import find_libp2p
 
 # Libraries with pinned versions. A bug report should name them.
-_PINNED = ("libp2p", "mlx", "mlx-lm")
+_PINNED = ("libp2p", "mlx", "mlx-lm", "llama-cpp-python")
 
 
 def _print_version(wanted: bool) -> None:

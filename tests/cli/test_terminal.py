@@ -5,6 +5,9 @@ import subprocess
 import sys
 
 import pytest
+from rich.console import Console
+
+from meshinfer.cli.terminal import Table
 
 ROWS = """
 import sys
@@ -90,3 +93,15 @@ def test_simple_terminal_shows_every_step():
 def test_no_color_is_respected():
     assert "\x1b[32m" in on_terminal()
     assert "\x1b[32m" not in on_terminal(NO_COLOR="1")
+
+
+def test_columns_that_do_not_fit_continue_below_their_row():
+    table = Table("NAME", "PROCESSOR", "STATE", "LAYERS")
+    table.add_row("mlx-community/Qwen3.6-35B-A3B-4bit", "MLX on Apple M4 Pro; llama.cpp on RTX 3060", "ready", "a 0–9")
+    console = Console(width=80, color_system=None)
+    with console.capture() as capture:
+        console.print(table, crop=False)
+
+    heading, row, rest = capture.get().splitlines()
+    assert heading.index("PROCESSOR") == row.index("MLX")
+    assert (len(row) <= 80, rest) == (True, "    STATE ready  LAYERS a 0–9")
