@@ -103,9 +103,10 @@ class BlockNames:
     def name(self, end: int, *, with_state: bool = False) -> BlockName:
         assert 0 < end <= len(self.tokens)
         index = block_start(end) // BLOCK_TOKENS
-        while len(self._digests) <= index:
+        while len(self._digests) <= end // BLOCK_TOKENS:
             self._digests.append(self._digest(len(self._digests) * BLOCK_TOKENS))
-        return BlockName(end, self._digest(end), self._digests[index], with_state)
+        digest = self._digest(end) if end % BLOCK_TOKENS else self._digests[index + 1]
+        return BlockName(end, digest, self._digests[index], with_state)
 
     def chain(self, end: int, *, with_state: bool = False) -> list[BlockName]:
         """The blocks that restore the first `end` tokens."""

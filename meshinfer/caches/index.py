@@ -12,8 +12,9 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import TypeVar
+from functools import cache, lru_cache
+from itertools import starmap
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -112,6 +113,12 @@ def gaps(layers: range, stored: Iterable[range]) -> list[range]:
     return [gap for gap in (*found, range(start, layers.stop)) if gap]
 
 
+@cache
+def _decoder(row_type: Any) -> msgspec.msgpack.Decoder[Any]:
+    """`msgspec.convert` analyses its type at each call, which takes longer than a query. 128,000 tokens need a thousand."""
+    return msgspec.msgpack.Decoder(list[row_type], strict=False)
+
+
 class BlockIndex:
     """The queries of one transaction."""
 
@@ -124,7 +131,10 @@ class BlockIndex:
         return self._entries(_NAMED, _key(kind), name.digest, name.with_state)
 
     def missing(self, kind: CacheKind, name: BlockName, layers: range) -> list[range]:
-        return gaps(layers, (entry.layers for entry in self.find(kind, name)))
+        query = f"SELECT first_layer, end_layer FROM blocks WHERE {_NAMED}"  # noqa: S608 - a constant
+        return gaps(
+            layers, starmap(range, self._rows(tuple[int, int], query, _key(kind), name.digest, name.with_state))
+        )
 
     def ends(self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool) -> list[int]:
         query = "SELECT end_position, with_state, digest, first_layer, end_layer FROM blocks WHERE kind_key = ? AND parent = ?"
@@ -275,7 +285,7 @@ class BlockIndex:
 
     def _rows(self, row_type: type[_T], query: str, *values: object) -> list[_T]:
         try:
-            return [msgspec.convert(row, row_type, strict=False) for row in self._connection.execute(query, values)]
+            return _decoder(row_type).decode(msgspec.msgpack.encode(self._connection.execute(query, values).fetchall()))
         except msgspec.ValidationError as error:
             raise DamagedIndex(str(error)) from error
 

@@ -55,6 +55,9 @@ _TEMPLATE_TAIL_TOKENS = 8
 """The next turn may render the end of this prompt differently, such as an empty `<think>` block, and the response too. So a
 further partial block ends this far before the response."""
 
+_LONG_PREFIX_TOKENS = 4096
+"""The stored blocks of a longer cache hit are found in one transaction, instead of one for each."""
+
 _Export = Callable[[BlockName], Sequence[bytes | memoryview] | None]
 
 
@@ -322,9 +325,12 @@ class BlockWriter:
         """Go on with the full blocks up to `length`. Returns how many it has copied."""
         copied = 0
         stored: list[BlockName] = []
+        disk, known = self._disk, set[int]()
+        if not progress.written and length > _LONG_PREFIX_TOKENS:
+            known = set(disk.store.ends(disk.kind, disk.layers, progress.names, with_state=False))
         while progress.written + BLOCK_TOKENS <= length and not progress.is_refused:
             name = progress.names.name(progress.written + BLOCK_TOKENS)
-            if self._queue.has(name):
+            if name.end in known or self._queue.has(name):
                 stored.append(name)
             elif copied < most_blocks and self._copy(progress, export, name):
                 copied += 1

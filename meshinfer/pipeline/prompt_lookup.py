@@ -11,7 +11,9 @@ If it loses time all the same, `LookupBudget` pauses it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import count, cycle, islice, takewhile
+from itertools import cycle, islice, takewhile
+
+import numpy as np
 
 from meshinfer.pipeline.draft_length import StepTimes
 from meshinfer.wire.images import FIRST_IMAGE_ID
@@ -27,8 +29,8 @@ FREE_CREDIT_STEPS = 1.0
 """Without having gained anything, it may lose the time of this many steps at once. With more, short answers lose more."""
 MOST_CREDIT_STEPS = 16.0
 """Gains count up to this many steps. With more, it notices later that a text has changed."""
-_FOLLOWED_TOKENS = 256
-"""Repetitions are followed in this end of a prompt. The rest is only indexed, which is several times faster."""
+_FOLLOWED_TOKENS = 32
+"""Repetitions are followed in this end of a prompt. The rest is searched: indexing 128,000 tokens takes 0.1 s a turn."""
 _ASSUMED_COST = 0.25
 """Of a rejection, until steps without draft tokens and rollbacks are measured. It leads to a pause, which measures them."""
 
@@ -70,8 +72,8 @@ class PromptLookup:
 
     def __init__(self, token_ids: Sequence[int]) -> None:
         self._tokens = list(token_ids[:-_FOLLOWED_TOKENS])
-        passages = zip(*(self._tokens[start:] for start in range(LOOKED_UP_TOKENS)), strict=False)
-        self._ends = dict(zip(map(hash, passages), count(LOOKED_UP_TOKENS)))
+        self._prompt = np.fromiter(self._tokens, np.uint32, len(self._tokens))
+        self._ends: dict[int, int] = {}
         """Where the latest passage with these tokens ends, without the end of the sequence itself. By their hash, which takes
         less memory; a collision would only cause a rejected draft."""
         self._source = 0
@@ -98,8 +100,16 @@ class PromptLookup:
             self._source = self._repeated = 0
         self._tokens.append(token_id)
         latest = hash(tuple(self._tokens[-LOOKED_UP_TOKENS:]))
-        self._source = self._source or self._ends.get(latest, 0)
+        self._source = self._source or self._ends.get(latest, 0) or self._end_in_prompt()
         self._ends[latest] = len(self._tokens)
+
+    def _end_in_prompt(self) -> int:
+        """As `_ends`, for the latest tokens in the searched part of the prompt. 0: they are not there."""
+        last = LOOKED_UP_TOKENS - 1
+        starts = np.flatnonzero(self._prompt[last:] == self._tokens[-1])
+        for offset, token_id in enumerate(self._tokens[-LOOKED_UP_TOKENS:-1]):
+            starts = starts[self._prompt[starts + offset] == token_id]
+        return int(starts[-1]) + LOOKED_UP_TOKENS if len(starts) else 0
 
     def guess(self) -> list[int]:
         """The next tokens; none if no passage is being repeated."""

@@ -277,7 +277,7 @@ class Shield:
 
     def _guard_text(self, text: str) -> str:
         words = _special_words(self.words)
-        if len(text) < _SHORT_CHARS and not words.first_characters.intersection(text):
+        if len(text) < _SHORT_CHARS and not any(first in text for first in words.first_characters):
             return text
         guarded = words.finder.replace(text, self._break)
         while guarded != text:  # again, because words may overlap
