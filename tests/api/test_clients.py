@@ -75,11 +75,12 @@ CLIENTS = (
 
 def table() -> str:
     """Clients and features in Markdown."""
-    titles = ["client", "protocol", *FEATURES.values()]
-    rows = [
-        [client.title, client.protocol, *("–" if feature in client.lacks else "yes" for feature in FEATURES)]
-        for client in CLIENTS
-    ]
+    titles = ["client", "protocol"]
+    by_protocol: dict[str, list[str]] = {}
+    for client in CLIENTS:
+        lacks = "".join(f" (has no {FEATURES[feature]})" for feature in client.lacks)
+        by_protocol.setdefault(client.protocol, []).append(client.title + lacks)
+    rows = [["; ".join(names), protocol] for protocol, names in by_protocol.items()]
     first, *others = (f"| {' | '.join(row)} |\n" for row in (titles, *rows))
     return "".join([first, f"|{'---|' * len(titles)}\n", *others])
 
