@@ -90,6 +90,7 @@ class TextAnswer:
         """The stop string that ended the completion; nothing is returned after it."""
         self.calls = 0
         """Number of tool calls."""
+        self.has_malformed_call = False
         self.reasoning_tokens = 0
 
     @property
@@ -131,6 +132,7 @@ class TextAnswer:
         for part in parts:
             if self.is_over:
                 break
+            self.has_malformed_call |= part.is_broken_call or part.is_unread_call
             if part.is_broken_call and self._streams_calls:
                 continue
             if part.call_delta:

@@ -22,6 +22,9 @@ from meshinfer.text.tool_calls.parser import Definitions
 _MESSAGE, _START, _CHANNEL = "<|message|>", "<|start|>", "<|channel|>"
 MESSAGE_ENDS = ("<|end|>", "<|eom|>")
 _RECIPIENT = re.compile(r"to=([^\s<]+)")
+_HEADER = re.compile(
+    r"[^<]*<\|channel\|>\s*(final|analysis|commentary)(\s*(to=[^\s<{]*(\s+(json|code))?|<\|constrain\|>\s*\w*|json(?=\s*\{)))*\s*"
+)
 _VISIBLE_RECIPIENTS = ("user", "commentary", "assistant")
 _FUNCTIONS = "functions."
 
@@ -40,8 +43,11 @@ class ChannelParts:
         self._state: PartKind | Literal["header", "call"] = "header"
         self._header = ""
         self._buffer = Buffer()
-        """The first header, which may turn out to be text."""
+        """The header, which may turn out to be text."""
         self._is_first = True
+        self._last_visible = ""
+        self._needs_break = False
+        """This message's text would otherwise join the last word of an earlier one."""
 
     @property
     def in_reasoning(self) -> bool:
@@ -56,31 +62,53 @@ class ChannelParts:
             if not is_marker and not start.startswith("to="[: len(start)]):
                 self._state = "content"  # a prompt or a small model may leave out the header
         if raw in (_START, *MESSAGE_ENDS):
-            out = self._calls.end(is_complete=True) if self._state == "call" else []
-            self._state, self._header = "header", ""
+            return self._end_message(is_complete=True)
+        if self._state != "header" and raw != _CHANNEL:
+            return self._body(piece)
+        out = [] if self._state == "header" else self._end_message(is_complete=True)  # its end token is missing
+        if raw == _MESSAGE:
             self._buffer.take_all()
-            return out
-        if self._state == "header":
-            if raw == _MESSAGE:
-                self._state = self._state_after(self._header)
-                self._buffer.take_all()
-                name = _recipient(self._header).removeprefix(_FUNCTIONS)
-                self._calls.begin(HARMONY.before_arguments(name) if self._form == HARMONY else "")
-            else:
-                self._header += raw
-                self._buffer.pieces.append(piece)
-            return []
-        if self._state == "call":
-            return self._calls.push(piece)
-        return [AnswerPart(self._state, (piece,))]
+            self._begin_body(self._header)
+        else:
+            self._header += raw
+            self._buffer.pieces.append(piece)
+        return out
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
         """The parts that were held back. `is_complete`: the model ended the completion itself, not a limit."""
-        if self._state == "call":
-            return self._calls.end(is_complete=is_complete)
         if self._state == "header" and _CHANNEL not in self._header and self._buffer.pieces:
             return [AnswerPart("content", tuple(self._buffer.take_all()))]  # it only looked like a header
-        return []
+        return self._end_message(is_complete=is_complete)
+
+    def _begin_body(self, header: str) -> None:
+        self._state = self._state_after(header)
+        self._needs_break = bool(self._last_visible.strip())
+        name = _recipient(header).removeprefix(_FUNCTIONS)
+        self._calls.begin(HARMONY.before_arguments(name) if self._form == HARMONY else "")
+
+    def _body(self, piece: AnswerPiece) -> list[AnswerPart]:
+        if self._state == "call":
+            return self._calls.push(piece)
+        if self._state == "reasoning":
+            return [AnswerPart("reasoning", (piece,))]
+        pieces = (AnswerPiece("\n\n"), piece) if self._needs_break and piece.text else (piece,)
+        if piece.text:
+            self._needs_break, self._last_visible = False, piece.text[-1]
+        return [AnswerPart("content", pieces)]
+
+    def _end_message(self, *, is_complete: bool) -> list[AnswerPart]:
+        out: list[AnswerPart] = []
+        header = _HEADER.match(self._header) if self._state == "header" else None
+        # `<|message|>` is missing. A single word before a cut may still belong to the header.
+        if header and len(self._header[header.end() :].split()) > (0 if is_complete else 1):
+            self._buffer.take(header.end())
+            self._begin_body(header[0])
+            out = [part for piece in self._buffer.take_all() for part in self._body(piece)]
+        if self._state == "call":
+            out += self._calls.end(is_complete=is_complete)
+        self._state, self._header = "header", ""
+        self._buffer.take_all()
+        return out
 
     def _state_after(self, header: str) -> PartKind | Literal["call"]:
         recipient = _recipient(header)

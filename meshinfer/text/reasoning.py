@@ -58,6 +58,8 @@ class AnswerPart:
     call_delta: CallDelta | None = None
     is_broken_call: bool = False
     """`pieces` are the text of a call that has had deltas."""
+    is_unread_call: bool = False
+    """`pieces` begin what is marked as a call, but has had no deltas."""
 
 
 def _call_parts(scanned: ScannedCalls) -> list[AnswerPart]:
@@ -86,7 +88,11 @@ class CallMessages:
         if self._scanner.calls_length or (self._has_calls and not is_complete):
             self._has_calls = True
             return parts
-        return [*parts, AnswerPart("content", tuple(self._pieces), is_broken_call=self._scanner.outcome == "broken")]
+        is_broken = self._scanner.outcome == "broken"
+        return [
+            *parts,
+            AnswerPart("content", tuple(self._pieces), is_broken_call=is_broken, is_unread_call=not is_broken),
+        ]
 
 
 @dataclass(slots=True)
@@ -164,6 +170,7 @@ class MarkedParts:
         self._is_cut_off = False
         """The completion ended before the model's stop token."""
         self._starts = markers.calls.starts if markers.calls else ()
+        self._triggers = markers.calls.triggers if markers.calls else ()
         self._scanner: CallScanner | None = None
         """Reads the call with which the buffer begins."""
         self._held: list[AnswerPiece] = []
@@ -230,21 +237,23 @@ class MarkedParts:
         markers = [*self._markers.dropped]
         if reasoning and self._is_fresh:
             markers += reasoning if not self._has_content else reasoning[:1]  # an end alone: there is no reasoning
-        if calls and (self._is_fresh or not calls.is_first):
-            markers += self._starts
+        leading = calls.first_triggers if calls and self._is_fresh else ()
+        triggers = [*self._triggers]
+        if raw.lstrip().startswith(leading) and not any(marker.startswith(raw.lstrip()) for marker in markers):
+            triggers += leading
+        markers += triggers
         found = earliest(raw, markers)
         if found is None:
             yield from self._clear_text("content", raw, markers)
             return
         position, marker = found
         body = len(raw[:position].rstrip())
-        only_first = (*(reasoning or ()), calls.start if calls and calls.is_first else "")
-        if body and marker in only_first and marker not in self._markers.dropped:  # not fresh
+        if body and marker in (reasoning or ()) and marker not in self._markers.dropped:  # not fresh
             yield from self._text("content", self._buffer.take(position + 1))
             return
         yield from self._text("content", self._buffer.take(body))
-        if calls and marker in self._starts:
-            self._scanner = CallScanner(calls, self._markers.tools)
+        if calls and marker in triggers:
+            self._scanner = CallScanner(calls, self._markers.tools, is_leading=not self._has_content)
             yield from _call_parts(self._scanner.push(raw[body:]))
             return
         self._buffer.take(position - body + len(marker))
@@ -287,7 +296,10 @@ class MarkedParts:
             yield from (replace(part, is_broken_call=True) for part in text)
         elif not scanner.calls_length:
             raw = self._buffer.raw
-            yield from self._text("content", self._buffer.take(len(raw) - len(raw.lstrip()) + 1))
+            space = len(raw) - len(raw.lstrip())
+            is_unread = scanner.is_marked and (self._is_fresh or "\n" in raw[:space])  # else prose mentions the marker
+            text = self._text("content", self._buffer.take(space + 1))
+            yield from (replace(part, is_unread_call=is_unread) for part in text)
 
     def _hold(self, scanner: CallScanner, pieces: list[AnswerPiece], raw: str) -> Iterator[AnswerPart]:
         self._held += pieces

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from meshinfer.base.errors import BadInput
 from meshinfer.system.processes import MAX_STACK_BYTES
 from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.grammar.relaxation import relax, subschemas
 
 if TYPE_CHECKING:
-    from llguidance import LLParserLimits
+    from llguidance import LLMatcher, LLParserLimits
 
 
 T = TypeVar("T")
@@ -64,16 +65,22 @@ def grammar_of(kind: GrammarKind, source: str, *, is_strict: bool = False) -> st
         source: a JSON schema as text, a regular expression, or a grammar in llguidance's variant of Lark or in the GBNF of
             llama.cpp.
         is_strict: reject schemas with keywords that no grammar can express, such as `uniqueItems`. Otherwise these
-            keywords are ignored.
+            keywords are left to `validation`.
 
     Raises:
         BadInput: it cannot be compiled, or is too large.
     """
+    _check_size(kind, source)
+    if kind == "json_schema" and not is_strict:
+        return _json_grammar(enforceable(source))
+    return _compiled(kind, source, is_strict)
+
+
+def _check_size(kind: GrammarKind, source: str) -> None:
     if len(source) > MAX_SOURCE_CHARS:
         raise BadInput(
             f"the {_CALLED[kind]} has {len(source)} characters", expected=f"at most {MAX_SOURCE_CHARS}", do="shorten it"
         )
-    return _compiled(kind, source, is_strict)
 
 
 _CALLED = {
@@ -87,18 +94,15 @@ _CALLED = {
 @lru_cache(maxsize=64)
 def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
     """Cached, because programs send the same schema with every request."""
-    from llguidance import LLMatcher, LLTokenizer  # noqa: PLC0415 - see above
+    from llguidance import LLMatcher  # noqa: PLC0415 - see above
 
     if kind in ("json_object", "json_schema"):
-        schema = closed(parse_schema(source)) if kind == "json_schema" else {"type": "object"}
-        # Not with llguidance's own function, which holds the GIL for 50 ms with a schema of 100 kB.
-        grammar = json.dumps({"grammars": [{"json_schema": {**schema, "x-guidance": JSON_OPTIONS}}]})
+        grammar = _json_grammar(closed(parse_schema(source)) if kind == "json_schema" else {"type": "object"})
     elif kind == "regex":
         grammar = LLMatcher.grammar_from_regex(source)
     else:
         grammar = json.dumps({"grammars": [{"lark_grammar": _as_lark(source)}]})
-    # The vocabulary plays no part: a text is valid or not, however a model splits it.
-    matcher = with_deep_stack(lambda: LLMatcher(LLTokenizer("byte", slices=[]), grammar, limits=limits(), log_level=0))
+    matcher = _matcher(grammar)
     if matcher.is_error():
         raise BadInput(f"the {_CALLED[kind]} cannot be used: {_reason(matcher.get_error())}")
     ignored = [text for text in matcher.get_grammar_warnings() if text.startswith("Unimplemented keys")]
@@ -108,6 +112,18 @@ def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
             do="remove them, or turn off strict output",
         )
     return grammar
+
+
+def _json_grammar(schema: Mapping[str, Any]) -> str:
+    # Not with llguidance's own function, which holds the GIL for 50 ms with a schema of 100 kB.
+    return json.dumps({"grammars": [{"json_schema": {**schema, "x-guidance": JSON_OPTIONS}}]})
+
+
+def _matcher(grammar: str) -> LLMatcher:
+    from llguidance import LLMatcher, LLTokenizer  # noqa: PLC0415 - see above
+
+    # The vocabulary plays no part: a text is valid or not, however a model splits it.
+    return with_deep_stack(lambda: LLMatcher(LLTokenizer("byte", slices=[]), grammar, limits=limits(), log_level=0))
 
 
 def _as_lark(source: str) -> str:
@@ -182,6 +198,15 @@ class Lark:
         # What precedes the token in `end` is whitespace, which may just as well belong to the text.
         return f"{rule}: {ANYTHING} {self.literal(end[found.start() :])}"
 
+    def matching(self, rule: str, text: str, end: str) -> str:
+        """The definition of `rule`: a match of the terminal expression `text`, and then `end`."""
+        terminal = rule.upper()
+        if found := self._names.search(end):
+            before, after = self.literal(end[: found.start()]), self.literal(end[found.start() :])
+            return f"{rule}: {terminal} {after}\n{terminal}: ({text}) {before}"
+        ended = f"{ANYTHING} {self.literal(end.strip())} {ANYTHING}"
+        return f"{rule}[lazy]: {terminal}\n{terminal}: ({text} & ~({ended})) {self.literal(end)}"
+
     def _token(self, name: str) -> str:
         return f"<[{self._ids[name]}]>" if name in self._ids else ""
 
@@ -193,9 +218,6 @@ def json_value(schema: Mapping[str, Any]) -> str:
 
 # --- JSON schemas -----------------------------------------------------------------------------------
 
-_BY_NAME = ("properties", "patternProperties", "$defs", "definitions")
-_SINGLE = ("items", "additionalProperties", "additionalItems")
-_LISTS = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
 _COMBINING = ("anyOf", "oneOf", "allOf", "$ref")
 _OPEN = ("additionalProperties", "patternProperties", "unevaluatedProperties")
 """Keywords that say which other properties an object may have."""
@@ -214,6 +236,28 @@ def parse_schema(source: str) -> dict[str, Any]:
     return schema
 
 
+@lru_cache(maxsize=256)
+def enforceable(source: str, *, drops_invalid: bool = False) -> Mapping[str, Any]:
+    """The closed schema without the keywords that llguidance rejects. Cached, so do not change it.
+
+    Raises:
+        BadInput: it is too large; or it is invalid or contradictory, unless `drops_invalid`.
+    """
+
+    def error_in(part: Mapping[str, Any]) -> str:
+        return _matcher(_json_grammar(part)).get_error()
+
+    _check_size("json_schema", source)
+    schema = dict(closed(parse_schema(source)))
+    error = error_in(schema)
+    if error and (drops_invalid or "Unsatisfiable" not in error):
+        relax(schema, lambda part: not error_in(part), drops_invalid=drops_invalid)
+        error = error_in(schema)
+    if error:
+        raise BadInput(f"the JSON schema cannot be used: {_reason(error)}")
+    return schema
+
+
 def closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
     """The schema without properties that it does not name, unless it allows them explicitly.
 
@@ -221,7 +265,7 @@ def closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
     client expects them. Schemas that combine objects stay as they are: there, a part may name what another one lacks.
     """
     copy: dict[str, Any] = json.loads(json.dumps(schema))
-    parts = list(_parts(copy))
+    parts = list(subschemas(copy))
     if any(_combines(part) for part in parts):
         return schema
     for part in parts:
@@ -230,23 +274,6 @@ def closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
         if properties and is_complete and not any(key in part for key in _OPEN):
             part["additionalProperties"] = False
     return copy
-
-
-def _parts(schema: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The schema and all schemas in it."""
-    left: list[Any] = [schema]
-    while left:
-        part = left.pop()
-        if not isinstance(part, dict):
-            continue
-        yield part
-        for keyword in _BY_NAME:
-            if isinstance(named := part.get(keyword), dict):
-                left += named.values()
-        left += [part.get(keyword) for keyword in _SINGLE]
-        for keyword in _LISTS:
-            if isinstance(listed := part.get(keyword), list):
-                left += listed
 
 
 def _combines(part: Mapping[str, Any]) -> bool:

@@ -18,6 +18,9 @@ from typing import Any, Literal
 
 from meshinfer.text.tool_calls.schemas import kind_of
 
+PYTHON_TAG, FUNCTION_TAG = "<|python_tag|>", "<function="
+"""Llama 3 may begin a call with these, although its template writes neither."""
+
 
 @dataclass(frozen=True, slots=True)
 class ParameterForm:
@@ -91,6 +94,24 @@ class CallFormat:
     @property
     def starts(self) -> tuple[str, ...]:
         return tuple(filter(None, (self.start, self.bare_start.removesuffix('"'))))
+
+    @property
+    def tag_stems(self) -> tuple[str, ...]:
+        """How misspellings of the tag `start` begin, after the bracket: `<toolcalls>`, `<function_call>`."""
+        tag = re.fullmatch(r"<(\w+:|｜DSML｜|)[\w ]+>", self.start)
+        if not tag or not self.bare_start:
+            return ()
+        return (tag[1],) if tag[1] == "｜DSML｜" else (f"{tag[1]}tool", f"{tag[1]}function")
+
+    @property
+    def triggers(self) -> tuple[str, ...]:
+        """The texts that may begin a call anywhere in the visible text."""
+        return (PYTHON_TAG, FUNCTION_TAG) if self.is_first else (*self.starts, *(f"<{stem}" for stem in self.tag_stems))
+
+    @property
+    def first_triggers(self) -> tuple[str, ...]:
+        """The texts that may begin a call only if no visible text precedes them."""
+        return ("{", "[") if self.is_first or self.parser in ("json_tools", "pythonic") else ()
 
     def in_order(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Arguments, or their schemas, in the order in which the model writes them."""

@@ -1,7 +1,7 @@
 """The grammar of a completion that must call functions, in the form in which its model writes calls.
 
-It follows the fields of `CallFormat`. Arguments match the function's parameters, or are any JSON object if their schema
-cannot be compiled: only few clients ask for strict tools, and many have schemas of unknown origin.
+It follows the fields of `CallFormat`. Arguments match the function's parameters. Many of these are of unknown origin, so
+a keyword that cannot be compiled is left out, even if it is invalid.
 """
 
 from __future__ import annotations
@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import count
 from typing import Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.grammar.compiler import Lark, closed, grammar_of, json_value
+from meshinfer.text.grammar.compiler import Lark, enforceable, grammar_of, json_value
+from meshinfer.text.grammar.relaxation import whole_match
 from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
 from meshinfer.text.tool_calls.schemas import ValueSchema
 
@@ -21,11 +23,12 @@ MOST_CALLS = 32
 """Maximum number of calls in one completion. Small models repeat a call until their last token otherwise."""
 _ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
 _PLACEHOLDERS = {"{id}": "/[A-Za-z0-9_-]{1,40}/", "{type}": "/number|integer|boolean|null|array|object/"}
-_ANY_KEY = "/[A-Za-z0-9_.-]+/"
 _LINES = r"/\n{1,2}/?"
 _PYTHON_STRING = r"/'([^'\\]|\\(.|\n))*'/"
 _PYTHON_MEMBER = ParameterForm("'", "': ", between=", ", python_constants=True, nesting="python")
 _TEXT_LIMITS = {"pattern", "format", "minLength", "maxLength"}
+_MOST_COUNTED_CHARS = 256
+"""Larger limits of strings outside JSON are only checked afterwards: each length takes states of the lexer."""
 
 
 def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark, *, parallel: bool) -> list[str]:
@@ -56,12 +59,37 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
 
 def _parameters(function: Mapping[str, Any]) -> Mapping[str, Any]:
     given = function.get("parameters")
-    schema = {**_ANY_OBJECT, **given} if isinstance(given, dict) else _ANY_OBJECT
+    schema = {**given, **_ANY_OBJECT} if isinstance(given, dict) else _ANY_OBJECT
     try:
-        grammar_of("json_schema", json.dumps(schema))
+        return enforceable(json.dumps(schema), drops_invalid=True)
     except BadInput:
         return _ANY_OBJECT
-    return closed(schema)
+
+
+def _limited_text(node: Mapping[str, Any]) -> str:
+    """A terminal expression for a string's pattern and length; empty if it has no such limits that compile."""
+    terms = [whole_match(node["pattern"])] if isinstance(node.get("pattern"), str) else []
+    least, most = (
+        each if isinstance(each, int) and each <= _MOST_COUNTED_CHARS else None
+        for each in map(node.get, ("minLength", "maxLength"))
+    )
+    # A file's content often has the minimum 1, and must remain free to contain tags.
+    if most is not None or (least or 0) > 1:
+        terms.append(f"/(?s:.{{{least or 0},{'' if most is None else most}}})/")
+    for text in filter(None, (" & ".join(terms), *terms[1:])):
+        with suppress(BadInput):
+            grammar_of("lark", f"start: TEXT\nTEXT: {text}")
+            return text
+    return ""
+
+
+def _any_key(form: ParameterForm) -> str:
+    """An expression for every key that the parser reads in this form."""
+    if form.nesting == "braces":
+        return r"""/[^\s'{}\[\],:"<][^\n{}\[\],:"<]*|"[^"\\\n]*"/"""
+    if form.nesting == "elements":
+        return r"""/[^<>"'\n\/][^<>"'\n]*/"""
+    return r"""/[^<>"'\\\n]+/""" if form.before_name else "/[A-Za-z0-9_.$@-]+/"
 
 
 class _Rules:
@@ -125,13 +153,15 @@ class _Rules:
     def _member(self, key: str | None, schema: ValueSchema, form: ParameterForm) -> str:
         """A member with this key; with any key for None."""
         literal = self._lark.literal
-        before = f"{literal(form.before_name)} {_ANY_KEY if key is None else literal(key)}"
+        name = _any_key(form) if key is None else literal(key)
+        before = f"{literal(form.before_name)} {name}"
         after, repeats, last = form.after_value.partition("{name}")
-        closing = f"{_ANY_KEY if key is None else literal(key)} {literal(last)}" if repeats else ""
+        closing = f"{name} {literal(last)}" if repeats else ""
         kinds = {form.after_name: schema.kinds}
+        is_limited = any(_limited_text(choice.node) for choice in schema.choices)
         if form.after_text_name:
             kinds = {form.after_text_name: schema.kinds & {"string"}, form.after_name: schema.kinds - {"string"}}
-        elif form.quote == "" and schema.texts is None and form.nesting != "elements":
+        elif form.quote == "" and schema.texts is None and not is_limited and form.nesting != "elements":
             kinds = {form.after_name: {"string"}}  # without quotes, any value is also a text
         values = (
             f"{self._markup(after_name)} {self._value(schema.only(own), form, after)}"
@@ -174,6 +204,9 @@ class _Rules:
         if schema.texts is not None:
             for text in schema.texts:
                 yield literal((repr(text) if quote is None else f"{quote}{text}{quote}") + after)
+        elif quote is not None and (limited := _limited_text(schema.node)):
+            self.lines.append(self._lark.matching(rule := self._name(), limited, quote + after))
+            yield f"{literal(quote)} {rule}"
         elif quote is not None:
             is_inline = after.startswith("</")
             opener = form.opening_tag.partition("=")[0].split()[0] if is_inline else ""

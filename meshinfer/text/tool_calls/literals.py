@@ -2,6 +2,7 @@
 
 Besides JSON it reads what models write in its place: Python's quotes and constants, line breaks in strings, trailing
 commas, and Gemma's keys without quotes and strings between special tokens. The output is formatted as by `json.dumps`.
+Quotes are added or removed where the schema allows only that reading: Llama 3 writes `"10"` for an integer.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from itertools import count
 
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor, Write
-from meshinfer.text.tool_calls.schemas import ValueSchema
+from meshinfer.text.tool_calls.schemas import ValueSchema, kind_of
 
 MOST_NESTED = 64
 """Deeper values are malformed. Each level takes four frames of the stack."""
@@ -24,6 +25,7 @@ MOST_NESTED = 64
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 _SCALAR, _KEY = re.compile(r"[\w.+-]*"), re.compile(r'[^{}\[\],:"<]*')
+_UNQUOTED = re.compile(r'[^{}\[\],"<]*')
 _ESCAPES = dict(zip('"\\/bfnrt', '"\\/\b\f\n\r\t', strict=True))
 _HEX_DIGITS = {'"': {"u": 4}, "'": {"u": 4, "x": 2, "U": 8}}
 """The numeric escapes of JSON and of Python."""
@@ -50,56 +52,90 @@ def scalar(text: str) -> bool | int | float | None:
     raise Malformed
 
 
-def whole_literal(text: str) -> str:
+def whole_literal(text: str, schema: ValueSchema | None = None) -> str:
     """The JSON for a text that is one value. Raises Malformed for other text."""
     cursor, out = TextCursor(), list[str]()
     cursor.add(text.strip())
     cursor.has_ended = True
-    next(Literals(cursor).value(out.append), None)
+    next(Literals(cursor).value(out.append, schema=schema), None)
     if cursor.position < cursor.length:
         raise Malformed
     return "".join(out)
 
 
-class Literals:
-    """Reads values at a cursor. `quote`: the special token around strings, in a format that has one."""
+def _without_quotes(text: str, schema: ValueSchema) -> str:
+    """The JSON for a string where the schema allows none: its content, if that has an allowed type."""
+    with suppress(Malformed):
+        if kind_of(json.loads(content := whole_literal(text))) in schema.kinds:
+            return content
+    return as_json(text)
 
-    def __init__(self, cursor: TextCursor, quote: str = "") -> None:
-        self._cursor, self._quote = cursor, quote
+
+class Literals:
+    """Reads values at a cursor. `quote`: the special token around strings, in a format that has one.
+
+    `lacks_brace` looks ahead for markup that ends the outermost object in place of its brace.
+    """
+
+    def __init__(
+        self, cursor: TextCursor, quote: str = "", lacks_brace: Callable[[], Scan[bool]] | None = None
+    ) -> None:
+        self._cursor, self._quote, self._lacks_brace = cursor, quote, lacks_brace
+        self._unquoted = ""
+        """The last value, if it was a string without quotes."""
 
     def value(self, write: Write, depth: int = 0, schema: ValueSchema | None = None) -> Scan[None]:
-        """Read any value. With a `schema` that allows only strings, a number is one whose quotes are missing."""
+        """Read any value."""
+        self._unquoted = ""
         first = yield from self._cursor.after_space()
         if depth > MOST_NESTED:
             raise Malformed
         if first == "{":
             write("{")
-            yield from self.members(write, depth)
+            yield from self.members(write, depth, schema)
             write("}")
         elif first == "[":
             write("[")
-            yield from self.series("[]", lambda: self.value(write, depth + 1), write)
+            items = (schema and schema.item(index) for index in count())
+            yield from self.series("[]", lambda: self.value(write, depth + 1, next(items)), write, depth)
             write("]")
         elif quote := (yield from self._opening_quote()):
+            if schema and "string" not in schema.kinds:
+                parts: list[str] = []
+                yield from self._string(quote, parts.append)
+                write(_without_quotes("".join(parts), schema))
+                return
             write('"')
             yield from self._string(quote, in_string(write))
             write('"')
         else:
-            word = yield from self._cursor.run(_SCALAR)
-            value = scalar(word)
+            word = (yield from self._cursor.run(_UNQUOTED if self._quote else _SCALAR)).rstrip()
+            try:
+                value = scalar(word)
+            except Malformed:
+                if not (word and self._quote and schema and "string" in schema.kinds):
+                    raise
+                value = self._unquoted = word
             write(as_json(word if schema and schema.kinds <= {"string", "null"} and value is not None else value))
 
     def members(self, write: Write, depth: int = 0, schema: ValueSchema | None = None) -> Scan[None]:
         """Read an object, and write it without its braces."""
+        declared = schema.properties if schema else {}
 
         def member() -> Scan[None]:
             key = yield from self.key()
+            if self._unquoted and declared and key not in declared:  # the comma may belong to the string
+                raise Malformed
             write(f"{as_json(key)}: ")
             yield from self.value(write, depth + 1, schema and schema.member(key))
+            if self._unquoted and any(f"{other}:" in self._unquoted for other in declared):  # a comma may be missing
+                raise Malformed
 
-        return self.series("{}", member, write)
+        return self.series("{}", member, write, depth)
 
-    def series(self, brackets: str, entry: Callable[[], Scan[None]], write: Write | None = None) -> Scan[None]:
+    def series(
+        self, brackets: str, entry: Callable[[], Scan[None]], write: Write | None = None, depth: int = 0
+    ) -> Scan[None]:
         """Read the entries between two brackets. `write` gets the commas."""
         yield from self._cursor.expect(brackets[0])
         for index in count():
@@ -107,6 +143,8 @@ class Literals:
             if (yield from self._cursor.markup(brackets[1])):
                 return
             if index and not has_comma:
+                if not depth and self._lacks_brace and (yield from self._lacks_brace()):
+                    return
                 raise Malformed
             if index and write:
                 write(", ")

@@ -138,7 +138,7 @@ _SOLAR = CallFormat(
     between="",
 )
 _GIGACHAT = replace(json_list("<|function_call|>", ""), opening="<|function_call|>", closing="")
-_FUNCTIONARY = CallFormat(
+FUNCTIONARY = CallFormat(
     parser="functionary",
     start="<function=",
     end="</function>",
@@ -167,7 +167,7 @@ OWN_FORMATS: Sequence[tuple[str, CallFormat]] = (
     ("<seed:tool_call>", _SEED),
     ("<|tool_call:args|>", _SOLAR),
     ("<|function_call|>", _GIGACHAT),
-    ("<function=example_function_name>{", _FUNCTIONARY),
+    ("<function=example_function_name>{", FUNCTIONARY),
     ("<|tools_prefix|>", _APERTUS),
     ("<|START_ACTION|>", _COMMAND),
     ("<TOOLCALL>", json_list("<TOOLCALL>", "</TOOLCALL>")),

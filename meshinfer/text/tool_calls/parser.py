@@ -2,6 +2,9 @@
 
 `CallScanner` reads the markup around the arguments; `tags` and `literals` read these. A call is complete only after its
 closing markup. If the model ends the completion itself, markup after the end of the arguments may be missing.
+
+A slip is repaired if it has one reading: a misspelt outer tag, a missing tag or brace before markup that closes the
+call, or arguments inside a needless `arguments`.
 """
 
 from __future__ import annotations
@@ -14,16 +17,18 @@ from typing import Any, Literal
 
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor
-from meshinfer.text.tool_calls.formats import CallFormat
-from meshinfer.text.tool_calls.literals import Literals
+from meshinfer.text.tool_calls.formats import FUNCTION_TAG, PYTHON_TAG, CallFormat
+from meshinfer.text.tool_calls.literals import Literals, as_json, whole_literal
+from meshinfer.text.tool_calls.own_formats import FUNCTIONARY
 from meshinfer.text.tool_calls.pythonic import pythonic_calls
-from meshinfer.text.tool_calls.schemas import ValueSchema
+from meshinfer.text.tool_calls.schemas import ALL_KINDS, ValueSchema
 from meshinfer.text.tool_calls.tags import Certainty, TaggedArguments
 
 Definitions = Sequence[Mapping[str, Any]]
 """The functions of a request in OpenAI's format."""
 
 _NAME = re.compile(r"""[^\n<>"'\[\]{}`]*""")
+_PYTHON_NAME, _TAG_NAME, _REST = re.compile(r"[\w.-]*"), re.compile(r"[\w-]*"), re.compile("(?s).*")
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function"), ("arguments", "parameters", "args", "input")
 _ID_KEYS = ("id", "tool_call_id", "type")
 _NAMESPACE = "functions."
@@ -57,8 +62,10 @@ ScannedCalls = list[tuple[CallDelta, ToolCall | None]]
 class CallScanner:
     """Reads one block of calls, from its start marker on."""
 
-    def __init__(self, form: CallFormat, tools: Definitions) -> None:
-        self._form = form
+    def __init__(self, form: CallFormat, tools: Definitions, *, is_leading: bool = False) -> None:
+        """`is_leading`: no visible text precedes the block."""
+        self._form, self._is_leading = form, is_leading
+        self._strict = {tool["function"]["name"] for tool in tools if tool["function"].get("strict")}
         self._schemas = {tool["function"]["name"]: ValueSchema(tool["function"].get("parameters")) for tool in tools}
         self._cursor = TextCursor()
         self._reading = self._block()
@@ -70,7 +77,7 @@ class CallScanner:
         self._is_marked = False
         """The block begins with a marker. Otherwise it is a call only if it names a known function."""
         self._needs_end = False
-        """Only its end marker can show that the block is a call and not a response in JSON, so it does not stream."""
+        """Only its end can show that the block is a call and not a response in JSON, so it does not stream."""
         self.outcome: Literal["", "calls", "no call", "broken"] = ""
         """Empty while the block lasts. `no call` and `broken`: its rest is malformed, before or after a first delta."""
         self.calls_length = 0
@@ -81,10 +88,14 @@ class CallScanner:
         """Characters that belong to the block, once it has an outcome."""
         return self._cursor.position
 
+    @property
+    def is_marked(self) -> bool:
+        return self._is_marked
+
     def push(self, text: str) -> ScannedCalls:
         self._cursor.add(text)
         next(self._reading, None)
-        if len(self._arguments) > self._sent and not self._needs_end:
+        if len(self._arguments) > self._sent and not self._needs_end and not self._wrapper():
             self._send("")
         out, self._out = self._out, []
         return out
@@ -113,10 +124,34 @@ class CallScanner:
     def _write_whole(self, arguments: object) -> None:
         if (text := arguments_text(arguments)) is None:
             raise Malformed
-        self._write(text[1:-1])
+        self._write(whole_literal(text, self._schemas.get(self._name))[1:-1])
+
+    def _wrapper(self) -> str:
+        """The first argument's key, if its value may be the real arguments. Such a call does not stream."""
+        schema, first = self._schemas.get(self._name), "".join(self._arguments[:1])
+        key = next((key for key in _ARGUMENT_KEYS if first.startswith(f'{{"{key}": ')), "")
+        is_allowed = not schema or key in schema.properties or schema.node.get("additionalProperties")
+        return "" if is_allowed else key
+
+    def _repair_arguments(self) -> None:
+        def written() -> dict[str, Any]:
+            return json.loads(f"{''.join(self._arguments) or '{'}}}")
+
+        schema = self._schemas.get(self._name) or ValueSchema()
+        if (key := self._wrapper()) and len(outer := written()) == 1:
+            inner = arguments_text(outer[key]) if outer[key] not in (None, "") else None
+            if inner and json.loads(inner).keys() <= schema.properties.keys():
+                self._arguments = []
+                self._write_whole(inner)
+        if self._name in self._strict:  # such a schema spells an optional argument as required and nullable
+            given = written()
+            for key, member in schema.properties.items():
+                if key not in given and schema.requires(key) and member.kinds != ALL_KINDS and member.allows(None):
+                    self._write(f"{', ' if self._arguments else ''}{as_json(key)}: null")
 
     def _send(self, end: Literal["", "complete", "broken"]) -> None:
         if end == "complete":
+            self._repair_arguments()
             self._write("}")
             self.calls_length = self._cursor.position
         delta = CallDelta("" if self._sent else self._name, "".join(self._arguments[self._sent :]), end)
@@ -128,27 +163,57 @@ class CallScanner:
     # --- markup ---------------------------------------------------------------------------------
 
     def _block(self) -> Scan[None]:
-        cursor, form = self._cursor, self._form
+        cursor = self._cursor
+        has_python_tag = self._form.is_first and (yield from cursor.markup(PYTHON_TAG))
+        if self._form.is_first and (yield from cursor.ahead(cursor.markup(FUNCTION_TAG))):
+            self._form = FUNCTIONARY
+        form, start = self._form, cursor.position
         try:
-            self._is_marked = not form.is_first and (yield from cursor.markup(form.start))
-            if form.parser == "pythonic":
+            self._is_marked = has_python_tag if form.is_first else (yield from cursor.markup(form.start))
+            if not self._is_marked and (yield from self._misspelt_tag("<")):
+                start = cursor.position
+            if (yield from cursor.ahead(self._sees_python())):
                 yield from self._python_calls()
             elif (yield from cursor.after_space()) in ("{", "["):  # models of other formats also fall back to JSON
                 yield from self._json_calls()
             else:
-                cursor.position = cursor.position if form.opening else 0
+                cursor.position = cursor.position if form.opening else start
                 yield from self._named_calls()
         except Malformed:
             is_broken = bool(self._arguments) and not self._needs_end
             if is_broken:
                 self._send("broken")
-                yield from cursor.seek(form.start, form.end) if not form.is_first else cursor.run(re.compile("(?s).*"))
+                yield from cursor.seek(form.start, form.end) if not form.is_first else cursor.run(_REST)
                 yield from cursor.take(form.end)
             else:
                 cursor.position = self.calls_length
             self.outcome = "broken" if is_broken else "no call"
         else:
             self.outcome, self.calls_length = "calls", cursor.position
+
+    def _misspelt_tag(self, bracket: str) -> Scan[bool]:
+        """Consume a tag that resembles the outermost one, if it follows."""
+        cursor, form, start = self._cursor, self._form, self._cursor.position
+        inner = form.after_arguments + (form.parameters.after_value if form.parameters else "")
+        for stem in form.tag_stems:
+            if (yield from cursor.markup(bracket + stem)):
+                yield from cursor.take(" ")
+                yield from cursor.run(_TAG_NAME)
+                if (yield from cursor.take(">")) and cursor.slice(start, cursor.position).strip() not in inner:
+                    return True
+            cursor.position = start
+        return False
+
+    def _closes(self, markup: str) -> Scan[bool]:
+        """Consume the outermost closing markup, if there is any and it follows."""
+        return bool(markup) and ((yield from self._cursor.markup(markup)) or (yield from self._misspelt_tag("</")))
+
+    def _lacks_brace(self) -> Scan[bool]:
+        # After a nested object, the brace may be missing at an earlier place.
+        if self._form.is_first or not self._arguments or self._arguments[-1].endswith("}"):
+            return False
+        end = self._form.after_arguments.removeprefix("}") or self._form.end
+        return (yield from self._cursor.ahead(self._closes(end)))
 
     def _is_over(self) -> Scan[bool]:
         """Whether the model has ended the completion here."""
@@ -160,15 +225,18 @@ class CallScanner:
         while True:
             form, schema = yield from self._head()
             tags = form.parameters
-            if (yield from cursor.ahead(cursor.after_space())) == "{":
+            is_empty = cursor.slice(max(0, cursor.position - 2), cursor.position) == "/>"
+            if is_empty:
+                yield from self._closes("" if form.opening else form.end)
+            elif (yield from cursor.ahead(cursor.after_space())) == "{":
                 quote = tags.quote or "" if tags else ""
-                yield from Literals(cursor, quote).members(self._write, schema=schema if tags else None)
+                yield from Literals(cursor, quote, self._lacks_brace).members(self._write, schema=schema)
             elif tags and tags.before_name:
                 yield from TaggedArguments(cursor, form, schema, self._call_ends).members(self._write)
-            if not (yield from self._tail(form)):
+            if not is_empty and not (yield from self._tail(form)):
                 raise Malformed
             self._send("complete")
-            if not form.opening or (form.closing and (yield from cursor.markup(form.closing))):
+            if not form.opening or (yield from self._closes(form.closing)):
                 return
 
     def _head(self) -> Scan[tuple[CallFormat, ValueSchema]]:
@@ -179,13 +247,17 @@ class CallScanner:
         for form in forms:
             cursor.position = start
             before = form.before_name if self._is_marked else form.bare_start or form.before_name
-            if not (yield from cursor.markup(before.removesuffix(_NAMESPACE))):
+            if not (yield from cursor.markup(before.removesuffix(_NAMESPACE).removesuffix("call:"))):
                 continue
             yield from cursor.after_space()
             name, after = (yield from cursor.run(_NAME)).strip(), form.after_name.removesuffix("{")
+            if before.endswith("call:"):  # Gemma may leave out a part of it
+                name = re.sub(r"^(call ?:|call |:)", "", name)
             if after.startswith(":{id}"):
                 name, after = re.sub(r":\d+$", "", name), after.removeprefix(":{id}")
             if (yield from cursor.markup(after)) or (after == ">\n" and name in self._schemas):
+                return form, self._begin(name.removesuffix("/"))
+            if name in self._schemas and ((yield from cursor.markup('"/>')) or (yield from cursor.peek()) == "{"):
                 return form, self._begin(name)
         raise Malformed
 
@@ -199,7 +271,13 @@ class CallScanner:
         if (yield from cursor.markup(tail)):
             return True
         inner = tail.removesuffix(form.end)
-        if not (yield from cursor.markup(inner)):
+        outer = tail.removeprefix(inner)
+        has_inner = yield from cursor.markup(inner)
+        if (yield from self._closes(outer)) or (yield from cursor.ahead(self._closes(form.closing))):
+            return True
+        if (has_object or self._arguments) and (yield from cursor.ahead(self._sees_known_call())):
+            return True
+        if not has_inner:
             return has_object and (yield from self._is_over())
         if inner and (yield from self._sees_call()):
             return True
@@ -214,11 +292,26 @@ class CallScanner:
                 return True
         return False
 
+    def _sees_known_call(self) -> Scan[bool]:
+        for markup in filter(None, (self._form.before_name, self._form.bare_start)):
+            if (yield from self._cursor.markup(markup)):
+                return re.sub(r":\d+$", "", (yield from self._cursor.run(_NAME)).strip()) in self._schemas
+        return False
+
+    def _sees_python(self) -> Scan[bool]:
+        """Whether a call follows as `[f(…)]` (LFM, Llama 3.2, Gemma 3), or as `f.call(…)` (Llama's built-in tools)."""
+        yield from self._cursor.markup("[")
+        first = yield from self._cursor.after_space()
+        if self._form.parser == "pythonic" and self._is_marked:
+            return first != "{"  # LFM writes JSON if the prompt asks for it
+        name = yield from self._cursor.run(_PYTHON_NAME)
+        return name.removesuffix(".call") in self._schemas and (yield from self._cursor.sees("("))
+
     def _call_ends(self) -> Scan[Certainty]:
         cursor = self._cursor
         if not (yield from self._tail(self._form)):
             return "no"
-        yield from cursor.markup(self._form.closing)
+        yield from self._closes(self._form.closing)
         if (yield from self._sees_call()) or not (yield from cursor.after_space()):
             return "surely"
         markers = (*self._form.starts, self._form.end)
@@ -233,8 +326,11 @@ class CallScanner:
         is_list = yield from cursor.markup("[")
         while True:
             yield from self._json_call()
+            if end and (yield from cursor.ahead(cursor.markup(f"}} {end}"))):  # a brace too many
+                yield from cursor.markup("}")
             if self._needs_end:
-                yield from cursor.ahead(cursor.expect(end))
+                yield from cursor.ahead(self._expect_end())
+                self._needs_end = False
             has_more = (yield from cursor.markup(",")) or (yield from cursor.markup(";"))
             following = yield from cursor.ahead(cursor.after_space())
             if following == "{" or (has_more and not following):
@@ -242,7 +338,8 @@ class CallScanner:
                 continue
             is_closed = is_list and (yield from cursor.markup("]"))
             if not (
-                (yield from cursor.markup(end))
+                not end
+                or (yield from self._closes(end))
                 or is_closed
                 or (yield from self._sees_call())
                 or (yield from self._is_over())
@@ -251,8 +348,17 @@ class CallScanner:
             self._send("complete")
             return
 
+    def _expect_end(self) -> Scan[None]:
+        """JSON without a start marker is a call if the end marker follows, or if it is the whole completion."""
+        cursor = self._cursor
+        while (yield from cursor.markup(",")) or (yield from cursor.after_space()) == "{":
+            yield from Literals(cursor).value(lambda _: None)
+        yield from cursor.markup("]")
+        if not ((yield from self._closes(self._form.end)) or (self._is_leading and (yield from self._is_over()))):
+            raise Malformed
+
     def _json_call(self) -> Scan[None]:
-        cursor, literals = self._cursor, Literals(self._cursor)
+        cursor, literals = self._cursor, Literals(self._cursor, lacks_brace=self._lacks_brace)
         fields: dict[str, Any] = {}
         is_keyed = self._form.before_name == '{"'  # Apertus writes {"NAME": ARGUMENTS}
 
@@ -267,7 +373,7 @@ class CallScanner:
                 raise Malformed
             if key == "arguments" and self._name and is_object:
                 fields[key] = None
-                yield from literals.members(self._write)
+                yield from literals.members(self._write, schema=self._schemas.get(self._name))
                 return
             parts: list[str] = []
             yield from literals.value(parts.append)
@@ -284,9 +390,9 @@ class CallScanner:
         self._write_whole(fields.get("arguments"))
 
     def _python_calls(self) -> Scan[None]:
-        """LFM's calls do not stream: whether a string has escapes is known only at its end."""
+        """These calls do not stream: whether a string has escapes is known only at its end."""
         cursor, parts = self._cursor, list[str]()
-        has_end = yield from cursor.seek(self._form.end, write=parts.append)
+        has_end = yield from cursor.seek("<|eom_id|>" if self._form.is_first else self._form.end, write=parts.append)
         cursor.position += len(has_end)
         try:
             calls = pythonic_calls("".join(parts), None, is_cut_off=not has_end and not cursor.is_complete)
@@ -295,11 +401,8 @@ class CallScanner:
         if not calls or any(arguments_text(call["arguments"]) is None for call in calls):
             raise Malformed
         for call in calls:
-            schema, arguments = self._begin(call["name"]), call["arguments"]
-            for key, value in arguments.items():
-                if isinstance(value, int | float) and schema.member(key).kinds <= {"string", "null"}:
-                    arguments[key] = json.dumps(value)
-            self._write_whole(arguments)
+            self._begin(call["name"] if call["name"] in self._schemas else call["name"].removesuffix(".call"))
+            self._write_whole(call["arguments"])
             self._send("complete")
 
 

@@ -17,6 +17,9 @@ decided by what follows a closing tag:
 
 Where tags stand in lines of their own, one in the middle of a line is never sure. Text after an uncertain end is held
 back until the end is known.
+
+A value without a closing tag ends at the next parameter if the rest of the call is then well-formed, or at the call's
+end if the completion ends there. Otherwise the call is malformed.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import json
 import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from difflib import SequenceMatcher
 from typing import Literal
 
 from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor, Write
@@ -35,9 +39,12 @@ from meshinfer.text.tool_calls.schemas import ALL_KINDS, ValueSchema, kind_of
 Certainty = Literal["no", "perhaps", "surely"]
 
 _KEY = re.compile(r"""[^<>"'\n]*""")
+_DAMAGED_HEAD = re.compile(r"\s*(<?[^<>/\n]*>)?([\w-]+(?=</))?")
 _BRACKETS = {"[": "array", "{": "object"}
 _SCALAR_CHARS = 32
 """A longer value that may be a string is one, and streams."""
+_UNCLOSED = "unclosed"
+"""In place of a marker: the value ends here, without its closing tag."""
 _TEXT = ValueSchema({"type": "string"})
 _NO_TEXT = ValueSchema({"type": sorted(ALL_KINDS - {"string"})})
 
@@ -52,6 +59,9 @@ class TaggedArguments:
         self._call_start = form.bare_start or form.start
         self._between_calls = form.after_arguments + form.between + form.before_name
         self._cursor, self._form, self._schema, self._call_ends = cursor, form.parameters, schema, call_ends
+        self._call_end = form.after_arguments
+        self._checked = 0
+        """The end of the last look-ahead that found no tag missing. Repeating it would take quadratic time."""
         self._doubtful: list[str] = []
         """Values that leave a tag open, or contain what looks like their end."""
 
@@ -73,15 +83,40 @@ class TaggedArguments:
                 raise Malformed
             seen[key] = text
         # A value that lacks its own closing tag has swallowed the next parameter or call.
-        form, missing = self._form, self._schema.properties.keys() - seen.keys()
-        signs = [*(f"{form.before_name}{key}{form.after_name[:2]}" for key in missing), self._between_calls]
+        missing = self._schema.properties.keys() - seen.keys()
+        signs = [*map(self._opening, missing), self._between_calls]
         if any(sign in text for sign in signs for text in self._doubtful):
             raise Malformed
+        if any(self._has_overrun(text, missing) for text in seen.values()):
+            raise Malformed
+
+    def _has_overrun(self, text: str, missing: Collection[str]) -> bool:
+        """Whether a value has gone on past its closing tag, into the next parameter or call, because of a damaged tag."""
+        form = self._form
+        value, _, rest = text.partition(form.after_value.strip())
+        if not rest or form.opening_tag in value:
+            return False
+        tag = _DAMAGED_HEAD.match(rest[:160])
+        names = re.findall(r"[\w-]+", tag[0]) if tag else ()
+        between, has_parameter, _ = rest.lstrip().partition(form.before_name)
+        has_call = between.startswith(f"{self._call_end}\n") or (
+            between.startswith("<") and self._call_start in between
+        )
+        return (
+            bool(has_parameter and has_call)
+            or any(self._opening(key) in rest for key in self._schema.properties)
+            or any(key in names or self._schema.requires(key) for key in missing)
+        )
+
+    def _opening(self, key: str) -> str:
+        return f"{self._form.before_name}{key}{self._form.after_name[:2].strip()}"
 
     def _head(self) -> Scan[tuple[str, ValueSchema | None] | None]:
         """Consume a parameter's opening tags. Returns its key, and its type if they state one."""
         cursor, form, start = self._cursor, self._form, self._cursor.position
-        if (yield from cursor.markup(form.before_name)) and (yield from cursor.peek()) != "/":
+        if (yield from cursor.markup(form.before_name)) and (
+            form.nesting != "elements" or (yield from cursor.peek()) != "/"
+        ):
             key = (yield from cursor.run(_KEY)).strip()
             endings = [(form.after_name, None), (form.after_name.replace("><", ">\\n<"), None)]  # a habit of GLM
             if form.after_text_name:
@@ -96,10 +131,14 @@ class TaggedArguments:
 
     def _value(self, key: str, marked: ValueSchema | None, seen: Collection[str], write: Write) -> Scan[None]:
         cursor, form = self._cursor, self._form
-        schema, closer = marked or self._schema.member(key), form.after_value.strip()
+        declared, closer = self._schema.member(key), form.after_value.strip()
+        if marked and marked.kinds & declared.kinds <= {"null"}:  # the tag states a wrong type
+            is_json = marked is _NO_TEXT and ((yield from cursor.sees('"')) or (yield from cursor.sees("null")))
+            marked = marked if is_json else None
+        schema = marked or declared
         if "string" not in schema.kinds and (yield from cursor.ahead(cursor.after_space())) in _BRACKETS:
-            yield from Literals(cursor).value(write)
-            yield from cursor.expect(closer)
+            yield from Literals(cursor).value(write, schema=declared)
+            yield from cursor.markup(closer)
             return
         if form.has_cdata and (yield from cursor.markup("<![CDATA[")):
             closer = f"]]>{closer}"
@@ -119,7 +158,13 @@ class TaggedArguments:
         opened: list[bool] = []  # for each open tag in the value, whether it begins a line
         held, uncertain, is_remark, has_call = list[str](), 0, False, False
         out, call = write, self._call_start
-        while marker := (yield from cursor.seek(with_line, closer, opener, call, write=out)):
+        markers, is_plain = (with_line, closer, opener, call), opener == form.opening_tag
+        while marker := (
+            yield from self._seek(markers, newline, seen, out) if is_plain else cursor.seek(*markers, write=out)
+        ):
+            if marker == _UNCLOSED:
+                return
+            is_plain = False  # a value with markup in it has several readings
             begins_line = cursor.slice(cursor.position - 1, cursor.position) == "\n"
             cursor.position += len(marker)
             if marker == opener:
@@ -151,6 +196,56 @@ class TaggedArguments:
             raise Malformed
         cursor.position = uncertain
         self._note(start, opener, closer, is_doubtful=False)
+
+    def _seek(self, markers: tuple[str, ...], newline: str, seen: Collection[str], write: Write) -> Scan[str]:
+        """As `TextCursor.seek`, but also stops where a closing tag is missing."""
+        cursor, form, start = self._cursor, self._form, self._cursor.position
+        line = (newline or "\n") if "\n" in form.after_value else ""
+        tags = form.before_name, "".join(self._call_end.partition(">")[:2])
+        places = [line + tag for tag in tags] + ([] if newline else [*tags])
+        while (found := (yield from cursor.seek(*places, *markers, write=write))) in places:
+            before = cursor.slice(max(start, cursor.position - 64), cursor.position)
+            is_quoted = found in tags and before.endswith((" ", "'", '"', "`"))
+            may_end = not is_quoted and cursor.position >= self._checked and not self._has_damaged_closer(before, seen)
+            if may_end and (yield from cursor.ahead(self._is_rest_of_call(seen, begins_line=found not in tags))):
+                return _UNCLOSED
+            for marker in filter(None, markers):
+                if (yield from cursor.sees(marker)):
+                    return marker
+            write(found[0])
+            cursor.position += 1
+        return found
+
+    def _has_damaged_closer(self, text: str, seen: Collection[str]) -> bool:
+        """Whether `text` ends with something that may be meant as its closing tag, such as `</param>` or `</KEY>`."""
+        tag = text[max(0, text.rfind("<")) :].strip()
+        closer = self._form.after_value.strip()
+        is_similar = any(SequenceMatcher(None, end, closer).ratio() > 0.65 for end in (tag, text[-len(closer) :]))
+        return "<" in tag and (is_similar or tag.strip("</>") in seen)
+
+    def _is_rest_of_call(self, seen: Collection[str], *, begins_line: bool) -> Scan[bool]:
+        """Whether only new parameters and the call's end follow. Raises Malformed if the first may be invented."""
+        cursor, form, declared = self._cursor, self._form, self._schema.properties
+        closer, keys, is_closed = form.after_value.strip(), dict[str, None](), False
+        while (head := (yield from self._head())) and head[0] not in seen and head[0] not in keys:
+            keys[head[0]] = None
+            yield from cursor.seek(closer, form.before_name, self._call_end)
+            is_closed = yield from cursor.take(closer)
+        reached = cursor.position
+        has_end = not head and (is_closed or (yield from cursor.ahead(cursor.markup(self._call_end))))
+        ends = (yield from self._call_ends()) if has_end else "no"
+        if not is_closed:
+            is_rest = ends == "surely" and not (yield from cursor.after_space()) and cursor.is_complete
+        elif ends == "perhaps":
+            is_rest = (yield from cursor.seek(closer, self._call_start)) != closer
+        else:
+            is_rest = ends == "surely"
+        if is_rest and keys and declared and next(iter(keys)) not in declared:
+            if begins_line:
+                raise Malformed
+            is_rest = False
+        self._checked = 0 if is_rest else reached
+        return is_rest
 
     def _note(self, start: int, opener: str, closer: str, *, is_doubtful: bool) -> None:
         text = self._cursor.slice(start, self._cursor.position)

@@ -10,7 +10,7 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 
 from meshinfer.text.grammar.compiler import Lark
-from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
+from meshinfer.text.tool_calls.formats import HARMONY, CallFormat, format_for
 from meshinfer.text.tool_calls.grammar import call_rules
 
 PARSERS = (
@@ -76,9 +76,3 @@ def test_every_form_is_accepted_and_wrong_calls_are_not(form: CallFormat, specia
     assert not accepts(form, form.write([("weather", {"days": 3})]), special=special)
     assert not accepts(form, form.write([("weather", {"city": "Paris", "unit": "kelvin"})]), special=special)
     assert not accepts(form, "Sure, I can do that.", special=special)
-
-
-def test_schema_that_cannot_be_compiled_allows_any_object():
-    tools = [{"function": {"name": "f", "parameters": {"type": "object", "properties": {"a": {"pattern": "(?=x)"}}}}}]
-    rules = call_rules(COMMON_FORMAT, tools, Lark({}), parallel=True)
-    assert '"type": "object", "x-guidance"' in rules[-1]

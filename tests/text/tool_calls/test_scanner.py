@@ -301,12 +301,10 @@ def test_habits_of_models_are_understood(form: CallFormat, text: str, expected: 
     [
         (QWEN, "Write <function=f> or <tool_call> first."),
         (QWEN, BARE.replace("=f", "=unknown")),
-        (QWEN, CALL.replace("</parameter>", "")),
+        (QWEN, CALL.replace("</parameter>", "</param>")),
         (QWEN, QWEN.write([("f", {"path": "a", "text": "b"})]).replace("=text", "=path")),
         (QWEN, QWEN.write([("f", A[0])] * 2).replace("</parameter>", "", 1)),
-        (QWEN, QWEN.write([("f", {"text": "b", "path": "a"})]).replace("</parameter>", "", 1)),
         (COMMON_FORMAT, 'Send {"name": "f", "arguments": {"path": "a"}}'),
-        (GLM, GLM.write([("f", {"text": "b", "path": "a"})]).replace("</arg_value>", "", 1)),
         (COMMON_FORMAT, '<tool_call>{"name": "f", "params": {"text": "a"}}</tool_call>'),
         (COMMON_FORMAT, '<tool_call>{"name": "f", "arguments": {"text": "it\\\'s"}}</tool_call>'),
         (GLM, "It begins with <tool_call> tags."),

@@ -1,0 +1,115 @@
+"""Removes from a JSON schema only those keywords that a compiler rejects. Pure.
+
+llguidance's errors do not say where a keyword is, so trials find it: each keyword alone, then halves of all that are
+left, for those that fail only together. A pattern loses only its look-arounds if that is enough.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from typing import Any
+
+_BY_NAME = ("properties", "patternProperties", "$defs", "definitions")
+_SINGLE = ("items", "additionalProperties", "additionalItems")
+_LISTS = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
+_BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf")
+_SIZES = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
+_LIMITS = (*_BOUNDS, *_SIZES, "format", "pattern", "$schema")
+"""Keywords that may be valid, and yet be rejected."""
+_MOST_TRIALS = 48
+"""Compilations of the whole schema, of up to half a second each. Keywords that are undecided by then stay out."""
+_REGEX_ATOM = re.compile(r"(?s)\\.|\[(?:\\.|[^\]\\])*\]?|\(\?<?[=!]|.")
+
+
+def relax(schema: dict[str, Any], compiles: Callable[[Mapping[str, Any]], bool], *, drops_invalid: bool) -> None:
+    """Change `schema` so that it compiles, if possible. `drops_invalid`: also remove unknown types and the like."""
+    alone = cache(lambda keyword, value: compiles({keyword: json.loads(value)}))
+    keywords = ("type", "required", "enum", *_LIMITS) if drops_invalid else _LIMITS
+    parts = list(subschemas(schema))
+    for part in parts:
+        if isinstance(pattern := part.get("pattern"), str) and not alone("pattern", json.dumps(pattern)):
+            part["pattern"] = _without_look_arounds(portable(pattern))
+        for keyword in keywords:
+            if keyword in part and not alone(keyword, json.dumps(part[keyword])):
+                del part[keyword]
+        keyed = part.get("patternProperties")
+        if isinstance(keyed, dict) and not compiles({"patternProperties": dict.fromkeys(keyed, True)}):
+            values = [*part.pop("patternProperties").values(), part.get("additionalProperties", False)]
+            part["additionalProperties"] = {"anyOf": values}
+    if compiles(schema):
+        return
+    if drops_invalid:
+        keywords = ("properties", "additionalProperties", *_LISTS, "$ref", "const", *keywords)
+    groups = deque([[(part, keyword, part.pop(keyword)) for keyword in keywords for part in parts if keyword in part]])
+    for _ in range(_MOST_TRIALS if compiles(schema) else 0):
+        group = groups.popleft()
+        for part, keyword, value in group:
+            part[keyword] = value
+        if not compiles(schema):
+            for part, keyword, _ in group:
+                del part[keyword]
+            if half := len(group) // 2:
+                groups.extendleft((group[half:], group[:half]))
+        if not groups:
+            return
+
+
+def _without_look_arounds(pattern: str) -> str:
+    """A pattern that matches at least the same texts."""
+    kept, depth = list[str](), 0
+    for atom in _REGEX_ATOM.findall(pattern):
+        if depth or atom.startswith("(?"):
+            depth += atom.startswith("(") - (atom == ")")
+        elif atom not in (r"\b", r"\B"):
+            kept.append(atom)
+    return "".join(kept)
+
+
+def whole_match(pattern: str) -> str:
+    """A pattern as an expression of Lark, which matches whole texts and has no anchors."""
+    choices, depth = [list[str]()], 0
+    for atom in _REGEX_ATOM.findall(portable(pattern)):
+        depth += atom.startswith("(") - (atom == ")")
+        if atom == "|" and not depth:
+            choices.append([])
+        else:
+            choices[-1].append(atom)
+    for atoms in choices:
+        atoms[:1] = [] if atoms[:1] == ["^"] else ["(?s:.*)", *atoms[:1]]
+        atoms[-1:] = [] if atoms[-1:] == ["$"] else [*atoms[-1:], "(?s:.*)"]
+    # Lark's `\d` and `\w` would include all of Unicode.
+    spelled = {"/": r"\/", "\n": r"\n", r"\d": "[0-9]", r"\w": "[0-9A-Za-z_]"}
+    text = re.sub(r"\\.|[/\n]", lambda found: spelled.get(found[0], found[0]), "|".join(map("".join, choices)))
+    return f"/({text})/"
+
+
+def portable(pattern: str) -> str:
+    r"""A pattern without spellings that only Python or JavaScript accept, such as `\Z`, `\_` and `[\w-.]`."""
+
+    def spelled(atom: str) -> str:
+        atom = re.sub(r"""\\([_@#%&~=:;,!<>'"` ])|(\\.)""", r"\1\2", atom)
+        atom = re.sub(r"(?<=\\[wds])-|(?<!\\)-(?=\\[wds])", r"\\-", atom)
+        return {r"\A": "^", r"\Z": "$", r"\z": "$", "[^]": r"[\s\S]"}.get(atom, atom)
+
+    return "".join(map(spelled, _REGEX_ATOM.findall(pattern)))
+
+
+def subschemas(schema: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """The schema and all schemas in it."""
+    left: list[Any] = [schema]
+    while left:
+        part = left.pop()
+        if not isinstance(part, dict):
+            continue
+        yield part
+        for keyword in _BY_NAME:
+            if isinstance(named := part.get(keyword), dict):
+                left += named.values()
+        left += [part.get(keyword) for keyword in _SINGLE]
+        for keyword in _LISTS:
+            if isinstance(listed := part.get(keyword), list):
+                left += listed

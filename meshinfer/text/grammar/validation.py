@@ -1,0 +1,110 @@
+"""Checks generated JSON against its whole schema, of which a grammar enforces only a part. Call it in a thread.
+
+jsonschema-rs is only imported when there is something to check. It holds the GIL, and references that lead to further
+ones can take exponential time: 3 s for 15 nested unions. Such schemas are checked in a child process.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.base.errors import BadInput
+from meshinfer.system.processes import module_command, run_tool
+from meshinfer.text.grammar.compiler import parse_schema, with_deep_stack
+from meshinfer.text.grammar.relaxation import portable, relax, subschemas
+
+if TYPE_CHECKING:
+    from jsonschema_rs import Validator
+
+
+_REFERENCE = re.compile(r'"\$(?:ref|dynamicRef)": "([^"]*)')
+_CHECK_SECONDS = 10.0
+"""For the child process, which usually takes 0.2 s."""
+
+
+def violation(source: str, text: str) -> str:
+    """How `text` violates the schema in `source`; empty if it does not. Invalid keywords are skipped."""
+    if not _has_nested_references(parse_schema(source)):
+        return with_deep_stack(lambda: _violation(source, text))
+    command, given = module_command(__name__), json.dumps([source, text])
+    try:
+        return json.loads(run_tool(command, _CHECK_SECONDS, input=given, stdin=None).stdout)
+    except (OSError, ValueError):
+        return f"it could not be checked within {_CHECK_SECONDS:.0f} s"
+
+
+@lru_cache(maxsize=256)
+def require_checkable(source: str, subject: str) -> None:
+    """Raises BadInput if `violation` would skip a keyword of this schema."""
+
+    def check() -> None:  # a deep validator also needs the large stack to be freed
+        if isinstance(reason := _validator(_standard(source)), str):
+            raise BadInput(f"the schema of {subject} is invalid: {reason}", do="correct it, or turn off `strict`")
+
+    with_deep_stack(check)
+
+
+def _has_nested_references(schema: Mapping[str, Any]) -> bool:
+    targets = _REFERENCE.findall(json.dumps(schema))
+    if len(targets) <= 1:
+        return False
+    definitions = json.dumps([*map(schema.get, ("$defs", "definitions"))])
+    return bool(_REFERENCE.search(definitions)) or not all(
+        each.startswith(("#/$defs/", "#/definitions/")) for each in targets
+    )
+
+
+def _violation(source: str, text: str) -> str:
+    from jsonschema_rs import ValidationError  # noqa: PLC0415 - see above
+
+    schema = _standard(source)
+    if isinstance(validator := _validator(schema), str):
+        relax(schema, lambda part: not isinstance(_validator(part), str), drops_invalid=True)
+        validator = _validator(schema)
+    try:
+        if not isinstance(validator, str):
+            validator.validate(json.loads(text))
+    except ValidationError as error:
+        return f"at /{'/'.join(map(str, error.instance_path))}, {error.message}"[:300]
+    except (ValueError, RecursionError):
+        return "it cannot be read as JSON"
+    return ""
+
+
+def _standard(source: str) -> dict[str, Any]:
+    """The schema in draft 2020-12. Clients mix that with earlier drafts and OpenAPI 3.0, whatever `$schema` says."""
+    schema = parse_schema(source)
+    for part in list(subschemas(schema)):
+        part.pop("$schema", None)
+        if isinstance(part.get("pattern"), str):
+            part["pattern"] = portable(part["pattern"])
+        if isinstance(part.get("items"), list):
+            part["prefixItems"], part["items"] = part["items"] or [True], part.pop("additionalItems", True)
+        for flag, bound in (("exclusiveMinimum", "minimum"), ("exclusiveMaximum", "maximum")):
+            if isinstance(part.get(flag), bool) and part.pop(flag) and bound in part:
+                part[flag] = part.pop(bound)
+        if part.get("nullable") is True:
+            own = {key: part.pop(key) for key in ("type", "enum", "$ref", "allOf", "anyOf", "oneOf") if key in part}
+            part["anyOf"] = [own, {"type": "null"}]
+    return schema
+
+
+def _validator(schema: Mapping[str, Any]) -> Validator | str:
+    """A validator, or the reason why there is none."""
+    from jsonschema_rs import ReferencingError, validator_for  # noqa: PLC0415 - see above
+
+    try:
+        # Offline, or a `$ref` could read files and addresses. The mask keeps generated values out of logs.
+        return validator_for(dict(schema), validate_formats=True, offline=True, mask="the value")
+    except (ValueError, ReferencingError) as error:
+        path = "/".join(map(str, getattr(error, "instance_path", ())))
+        return f"at /{path}, {error}".partition("\n")[0][:300]
+
+
+if __name__ == "__main__":
+    json.dump(with_deep_stack(lambda: _violation(*json.load(sys.stdin))), sys.stdout)
