@@ -84,6 +84,12 @@ class BodyTooLarge(MeshinferError):
     code = "body_too_large"
 
 
+class SchemaViolation(MeshinferError):
+    """The model's output does not match a strict schema. Official clients retry after its status."""
+
+    code = "schema_violation"
+
+
 _STATUS = {
     "bad_input": 400,
     "unsupported_parameter": 400,
@@ -103,6 +109,7 @@ _STATUS = {
     "queue_full": 429,
     "corrupt_model": 500,
     "protocol_error": 502,
+    "schema_violation": 502,
     "no_room": 503,
     "node_leaving": 503,
     "peer_lost": 503,

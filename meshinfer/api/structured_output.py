@@ -1,13 +1,23 @@
-"""Structured output: selects the grammar for a completion from the request's format and tools. Pure."""
+"""Structured output: selects the grammar for a completion from the request's format and tools, and checks the result.
+
+Calls that the model chooses freely have no grammar. One would forbid valid calls with another order of keys, and make
+a speculative step wait for the GPU once per draft token.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Callable, Sequence
 
-from meshinfer.api.dialect import GenerationInput
+import trio
+
+from meshinfer.api.dialect import AnswerEnd, GenerationInput
+from meshinfer.api.errors import SchemaViolation
 from meshinfer.base.errors import BadInput
+from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.grammar.validation import require_checkable, violation
 from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
@@ -18,15 +28,20 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     `is_chat`: the prompt is a conversation, so the completion may have reasoning and calls.
 
     Raises:
-        BadInput: the format cannot be compiled, or is too large.
+        BadInput: the format cannot be compiled, or is too large; or a strict schema is invalid.
     """
     tools, asked = ask.tools if is_chat else None, ask.answer_format
     must_call = tools is not None and (tools.required or tools.only is not None)
+    for function in (tool["function"] for tool in (tools.definitions if tools else ())):
+        if function.get("strict"):
+            require_checkable(json.dumps(function["parameters"]), f"the tool {function['name']}")
     if (asked is None and not must_call) or ask.only_counted:
         return ""
     if not model.stop_token_ids:
         raise BadInput(f"{ask.model_id} has no end-of-sequence token, so structured output is not possible")
-    text = grammar_of(asked.kind, asked.source, is_strict=asked.is_strict) if asked and not must_call else ""
+    text = grammar_of(asked.kind, asked.source) if asked and not must_call else ""
+    if asked and text and asked.is_strict:
+        require_checkable(asked.source, "the response")
     if not is_chat:
         return text
     definitions = tools.definitions if tools else ()
@@ -42,3 +57,38 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
             do="offer fewer tools",
         )
     return grammar
+
+
+class OutputCheck:
+    """Checks one completion against its schemas. A violation raises SchemaViolation under `strict`, and else warns."""
+
+    def __init__(self, ask: GenerationInput, warn: Callable[[str], None]) -> None:
+        asked, tools = ask.answer_format, ask.tools.definitions if ask.tools else ()
+        self._format = asked if asked and asked.kind == "json_schema" else None
+        self._functions = {tool["function"]["name"]: tool["function"] for tool in tools}
+        self._warn = warn
+        self._text: list[str] = []
+
+    async def push(self, delta: TextDelta) -> None:
+        """Call this before `delta` is sent, so that the client never gets the last brace of a rejected call."""
+        if self._format:
+            self._text.append(delta.text)
+        for call in delta.tool_calls:
+            if function := self._functions.get(call.name):
+                source, is_strict = json.dumps(function.get("parameters") or {}), bool(function.get("strict"))
+                await self._check(f"call of {call.name}", source, call.arguments, is_strict=is_strict)
+            else:
+                self._warn(f"the model called {call.name[:100]}, which the request does not define")
+
+    async def finish(self, answer: TextAnswer, reason: AnswerEnd) -> None:
+        if answer.has_malformed_call and reason != "length":
+            self._warn("the model wrote a malformed tool call")
+        if self._format and reason == "stop":
+            await self._check("response", self._format.source, "".join(self._text), is_strict=self._format.is_strict)
+
+    async def _check(self, subject: str, source: str, text: str, *, is_strict: bool) -> None:
+        if found := await trio.to_thread.run_sync(violation, source, text, abandon_on_cancel=True):
+            what = f"the model's {subject} violates its schema: {found}"
+            if is_strict:
+                raise SchemaViolation(what, do="try again, or state this rule in the prompt")
+            self._warn(what)
