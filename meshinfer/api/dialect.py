@@ -53,7 +53,7 @@ class AnswerFormat:
     source: str = ""
     """The schema as JSON text, the regular expression or the grammar."""
     is_strict: bool = False
-    """Reject schemas with keywords that no grammar can express. Otherwise these are ignored."""
+    """Violating a keyword that no grammar can express is an error. Otherwise it is a warning."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from meshinfer.api.images.parts import left_out, question_parts, sources_in, wit
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import stored_settings, with_defaults
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
+from meshinfer.api.structured_output import OutputCheck
 from meshinfer.api.truncation import can_drop_turns, prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
@@ -359,6 +360,7 @@ class Generation:
             streams_calls=self.ask.streams_calls,
         )
         self._answers.append(answer)
+        check = OutputCheck(self.ask, self._warnings.append)
         started_at = loaded_at = trio.current_time()
         first_token_at: float | None = None
         token_times = list[float]()
@@ -395,10 +397,12 @@ class Generation:
                         echo = ""
                     delta, has_broken_call = until_broken_call(delta)
                     if delta:
+                        await check.push(delta)
                         await report.send(TextPiece(index, delta))
                     if isinstance(event, Finished) or answer.is_over or has_broken_call:
                         reason = _end_of(answer, event, has_broken_call=has_broken_call)
                         break
+            await check.finish(answer, reason)
             if reason == "malformed_call":
                 log.warning("%s wrote a malformed tool call, which ends its response", request.model_id)
             # After the session has ended, so that its memory is free before the client sends its next request.

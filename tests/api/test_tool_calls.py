@@ -91,3 +91,60 @@ async def test_a_result_goes_back_to_the_model(tmp_path: Path):
         messages = [*ASK["messages"], call.model_dump(exclude_none=True), result]
         answer = await _message(server, stream=False, tools=TOOLS, messages=messages, model=MODEL)
     assert answer.message.content == "3"
+
+
+NO_WEED = {"type": "object", "properties": {"a": {"type": "string", "pattern": "^(?!weed)"}}}
+STRICT = {"name": "add", "strict": True}
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        ("chat/completions", {"tools": [{"function": {**STRICT, "parameters": NO_WEED}}]}),
+        (
+            "chat/completions",
+            {"response_format": {"type": "json_schema", "json_schema": {**STRICT, "schema": NO_WEED}}},
+        ),
+        ("responses", {"tools": [{"type": "function", **STRICT, "parameters": NO_WEED}]}),
+        ("responses", {"text": {"format": {"type": "json_schema", **STRICT, "schema": NO_WEED}}}),
+        ("messages", {"tools": [{**STRICT, "input_schema": NO_WEED}]}),
+        ("messages", {"output_config": {"format": {"type": "json_schema", "schema": NO_WEED}}}),
+    ],
+)
+async def test_a_violation_of_a_strict_schema_is_an_error(tmp_path: Path, path: str, fields: Any):
+    body = {**({"model": MODEL, "input": "Q"} if path == "responses" else {**ASK, "max_tokens": 99}), **fields}
+    answer = '<tool_call>{"name": "add", "arguments": {"a": "X"}}</tool_call>' if "tools" in fields else '{"a": "X"}'
+    async with _server(tmp_path, answer) as server:
+        assert (await server.http("POST", f"/v1/{path}", json=body)).status_code == 200
+        server.backend.script = Script(answer=answer.replace("X", "weed"))
+        assert (await server.http("POST", f"/v1/{path}", json=body)).status_code == 502
+        stream = (await server.http("POST", f"/v1/{path}", json={**body, "stream": True})).text
+    assert "violates its schema" in stream
+    assert not any(end in stream for end in ('"finish_reason":"', "message_stop", "response.completed"))
+
+
+@pytest.mark.parametrize(
+    ("answer", "warning"),
+    [
+        (CALL, ""),
+        (CALL.replace("1", '"weed"'), "violates its schema"),
+        (CALL.replace("add", "sub"), "does not define"),
+        (CALL.replace("1,", "1"), "malformed"),
+        ("<tool_call>add it</tool_call>", "malformed"),
+    ],
+)
+async def test_other_faulty_calls_come_with_a_warning(tmp_path: Path, answer: str, warning: str):
+    tools = [{"type": "function", "function": {"name": "add", "parameters": NO_WEED}}]
+    async with _server(tmp_path, answer) as server:
+        response = await server.http("POST", "/api/chat", json={**ASK, "tools": tools, "stream": False})
+    sent = response.headers.get("x-meshinfer-warning", "")
+    assert (response.status_code, bool(sent), warning in sent) == (200, bool(warning), True)
+
+
+async def test_a_strict_call_gets_null_for_an_omitted_optional_argument(tmp_path: Path):
+    schema = {"properties": {"c": {"type": ["string", "null"]}}, "required": ["c"]}
+    async with _server(tmp_path, CALL) as server:
+        choice = await _message(
+            server, stream=True, tools=[{"type": "function", "function": {**STRICT, "parameters": schema}}]
+        )
+    assert json.loads(choice.message.tool_calls[0].function.arguments) == {"a": 1, "b": "é", "c": None}

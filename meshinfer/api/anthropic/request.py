@@ -166,6 +166,7 @@ def to_input(body: MessagesBody) -> GenerationInput:
         stops=tuple(body.stop_sequences or ()),
         tools=callable_tools(body.tools, body.tool_choice, body.messages),
         streams_calls=body.stream,
-        answer_format=answer_format and AnswerFormat("json_schema", to_json(answer_format.schema_).decode()),
+        answer_format=answer_format
+        and AnswerFormat("json_schema", to_json(answer_format.schema_).decode(), is_strict=True),
     )
     return with_sampling(ask, body)

@@ -102,7 +102,7 @@ def _definition(tool: Mapping[str, Any], path: str) -> dict[str, Any]:
         where = f"{path}.input_schema"
         raise BadParameter(where, what_is(where, schema), expected="a JSON schema")
     function = {"name": name, "description": tool.get("description") or "", "parameters": schema}
-    return {"type": "function", "function": function}
+    return {"type": "function", "function": function | ({"strict": True} if tool.get("strict") is True else {})}
 
 
 def _changes(messages: Sequence[Mapping[str, Any]]) -> Iterator[Block]:
