@@ -27,7 +27,11 @@ _REGEX_ATOM = re.compile(r"(?s)\\.|\[(?:\\.|[^\]\\])*\]?|\(\?<?[=!]|.")
 
 def relax(schema: dict[str, Any], compiles: Callable[[Mapping[str, Any]], bool], *, drops_invalid: bool) -> None:
     """Change `schema` so that it compiles, if possible. `drops_invalid`: also remove unknown types and the like."""
-    alone = cache(lambda keyword, value: compiles({keyword: json.loads(value)}))
+
+    @cache
+    def alone(keyword: str, value: str) -> bool:
+        return compiles({keyword: json.loads(value)})
+
     keywords = ("type", "required", "enum", *_LIMITS) if drops_invalid else _LIMITS
     parts = list(subschemas(schema))
     for part in parts:

@@ -138,7 +138,8 @@ class TaggedArguments:
         schema = marked or declared
         if "string" not in schema.kinds and (yield from cursor.ahead(cursor.after_space())) in _BRACKETS:
             yield from Literals(cursor).value(write, schema=declared)
-            yield from cursor.markup(closer)
+            if not (yield from cursor.markup(closer)) and not (yield from cursor.ahead(cursor.after_space())):
+                raise Malformed
             return
         if form.has_cdata and (yield from cursor.markup("<![CDATA[")):
             closer = f"]]>{closer}"
