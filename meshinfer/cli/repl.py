@@ -16,10 +16,11 @@ from typing import Any
 import msgspec
 from pydantic import ValidationError
 
+from meshinfer.api.model_names import own_name
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
-from meshinfer.cli.agent_client import given, post
+from meshinfer.cli.agent_client import given, post, post_and_wait
 from meshinfer.cli.agent_lookup import embedders, mesh_names, own_parameters, usable_context
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import meant_among
@@ -27,7 +28,7 @@ from meshinfer.cli.model_facts import print_field, print_model
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.prompt_images import readable_messages, user_message
 from meshinfer.cli.streaming import Dials, Message, reserve, show_answer, terminal_page
-from meshinfer.cli.terminal import Table, err, out, printable, show_error
+from meshinfer.cli.terminal import Table, err, out, printable, show_error, warn
 from meshinfer.models import modelfile
 from meshinfer.system.file_names import is_refused
 from meshinfer.system.files import write_atomically
@@ -40,10 +41,10 @@ HELP = (
     ("/set verbose, quiet", "Show or hide the speed of responses"),
     ("/set history, nohistory", "Store what you type for later conversations, or not"),
     ("/show info, parameters, system", "Show the model, the parameters or the system prompt"),
-    ("/show template", "Show the model's chat template"),
+    ("/show template, modelfile", "Show the model's chat template or its Modelfile"),
     ("/list", "List the mesh's models and the saved conversations"),
     ("/model MODEL", "Continue this conversation with another model"),
-    ("/save NAME", "Save this conversation"),
+    ("/save NAME", "Save the conversation and its settings as a model"),
     ("/load NAME", "Continue a saved conversation, or start over with a model"),
     ("/clear", "Start over; /new does the same"),
     ("/bye", "End; Ctrl-D does the same"),
@@ -66,10 +67,12 @@ _KINDS: Mapping[type, str] = {
 }
 _SWITCHES: Mapping[str, tuple[str, Any]] = {
     "think": ("enable_thinking", True),
+    **{f"think {level}": ("reasoning_effort", level) for level in ("low", "medium", "high", "max")},
     "nothink": ("enable_thinking", False),
     "format json": ("response_format", {"type": "json_object"}),
     "noformat": ("response_format", None),
 }
+_THINK_OPTIONS = ("enable_thinking", "reasoning_effort")
 _SETTABLE = (
     "system",
     "parameter",
@@ -96,6 +99,7 @@ class _Saved(msgspec.Struct):
     temperature: float | None = None
     seed: int | None = None
     options: dict[str, Any] = {}
+    context_tokens: int | None = None
 
 
 def converse(dials: Dials, messages: list[Message], home: Path | None, *, verbose: bool = False) -> None:
@@ -123,6 +127,7 @@ class Conversation:
         self.history = PrivateHistory(home_or_default(home) / "chat-history")
         self._home, self._verbose, self._shows_speed = home, verbose, True
         self._saved = home_or_default(home) / "chats"
+        self._context_tokens: int | None = None
         self._commands: dict[str, Callable[[str], None]] = {
             "/set": self._set,
             "/show": self._show,
@@ -161,7 +166,7 @@ class Conversation:
             case ["/set", "format"]:
                 return ["json"]
             case ["/show"]:
-                return ["info", "parameters", "system", "template"]
+                return ["info", "parameters", "system", "template", "modelfile", "license"]
             case ["/model" | "/load" | "/save" as name]:
                 models: list[str] = []
                 with suppress(MeshinferError):
@@ -212,6 +217,8 @@ class Conversation:
             return
         switch = f"{what} {value}".strip()
         if switch in _SWITCHES:
+            for name in _THINK_OPTIONS if "think" in what else ():
+                self._set_option(name, None)
             self._set_option(*_SWITCHES[switch])
         elif switch in {"verbose", "quiet"}:
             self._shows_speed = switch == "verbose"
@@ -226,6 +233,7 @@ class Conversation:
         value = _parameter_value(name, text)
         if name == "num_ctx":
             text = self._reserve(value) if value else ""
+            self._context_tokens = value
         elif name in {"max_tokens", "temperature", "seed"}:
             self.dials = replace(self.dials, **{name: value})
         else:
@@ -258,15 +266,15 @@ class Conversation:
             for name, value in {**values, **own, **given(**values), **dials.options}.items():
                 table.add_row(f"  {name}", "default" if value is None else json.dumps(value, ensure_ascii=False))
             out.print(table, crop=False)
-        elif what == "template":
-            print_field(dials.url, dials.api_key, dials.model, "template")
+        elif what in {"template", "modelfile", "license"}:
+            print_field(dials.url, dials.api_key, dials.model, what)
         elif what == "system":
             texts = [each["content"] for each in self.messages if each["role"] == "system"]
             with suppress(MeshinferError):
                 texts = texts or [post(dials.url, dials.api_key, "/api/show", {"model": dials.model}).get("system", "")]
             out.print(printable("\n".join(texts)) or "There is no system prompt.", soft_wrap=True)
         else:
-            raise BadInput(f"cannot show {what!r}", expected="info, parameters, system or template")
+            raise BadInput(f"cannot show {what!r}", expected="info, parameters, system, template, modelfile or license")
 
     def _list(self, _: str) -> None:
         for name in (*self._models(), *(f"{name} (saved conversation)" for name in self._saved_names())):
@@ -287,14 +295,47 @@ class Conversation:
         _say(f"Talking to {self.dials.model}.")
 
     def _save(self, name: str) -> None:
-        if not re.fullmatch(r"\w[\w .:-]{0,59}", name):
-            raise BadInput(f"cannot save as {name!r}", expected="/save NAME, with letters, digits, spaces, '.' and '-'")
-        if is_refused(f"{name}.json"):
-            raise BadInput(
-                f"cannot save as {name!r}: this system allows no file of that name", do="choose another name"
-            )
+        """Make a model, as Ollama does, and a file, which also holds images and any length. Some names suit only one."""
+        if not name:
+            raise BadInput("/save needs a name", expected="/save NAME")
+        has_file = re.fullmatch(r"\w[\w .:-]{0,59}", name) and not is_refused(f"{name}.json")
+        try:
+            self._save_model(own_name(name))
+        except MeshinferError as error:
+            if not has_file:
+                raise
+            warn(f"No model was created: {error}")
+        if has_file:
+            self._save_file(name)
+
+    def _save_model(self, name: str) -> None:
+        dials = self.dials
+        names = mesh_names(dials.url, dials.api_key)
+        if (taken := names.exact(name)) and not taken.own and any(each["role"] != "system" for each in self.messages):
+            raise BadInput(f"every chat with {name} would begin with these messages", do="/clear, or use another name")
+        inherited = post(dials.url, dials.api_key, "/api/show", {"model": dials.model}).get("messages") or []
+        texts = [{"role": each["role"], "content": _text_of(each)} for each in self.messages]
+        options = {"think" if key in _THINK_OPTIONS else key: value for key, value in dials.options.items()}
+        has_format = options.pop("response_format", None)
+        limits = given(num_predict=dials.max_tokens, num_ctx=self._context_tokens)
+        wish = {
+            "system": "\n\n".join(each["content"] for each in texts if each["role"] == "system"),
+            "messages": [*inherited, *(each for each in texts if each["role"] != "system")],
+            "parameters": given(temperature=dials.temperature, seed=dials.seed) | limits | options,
+        }
+        post_and_wait(
+            dials.url, dials.api_key, "/api/create", wish | {"model": name, "from": dials.model, "stream": False}
+        )
+        _say(f"Created the model {name} on every laptop, with {len(wish['messages'])} messages.")
+        if has_format or any(not isinstance(each["content"], str) for each in self.messages):
+            warn("A model holds neither images nor an output format.")
+        if taken and taken == names.exact(dials.model):  # the model now supplies these messages itself
+            self.messages = [each for each in self.messages if each["role"] == "system"]
+
+    def _save_file(self, name: str) -> None:
         dials, path = self.dials, self._saved / f"{name}.json"
-        saved = _Saved(dials.model, self.messages, dials.max_tokens, dials.temperature, dials.seed, dict(dials.options))
+        parameters = dials.max_tokens, dials.temperature, dials.seed, dict(dials.options), self._context_tokens
+        saved = _Saved(dials.model, self.messages, *parameters)
         try:
             write_atomically(path, msgspec.json.format(msgspec.json.encode(saved)))
         except OSError as error:
@@ -317,7 +358,7 @@ class Conversation:
             raise BadInput(f"{path} has a message without a role or content")
         parameters = {name: getattr(saved, name) for name in ("model", "max_tokens", "temperature", "seed", "options")}
         self.dials = replace(self.dials, continues=False, **parameters)
-        self.messages = saved.messages
+        self.messages, self._context_tokens = saved.messages, saved.context_tokens
         _say(f"Continuing {name} with {saved.model}, after {len(saved.messages)} messages.")
 
     def _models(self) -> list[str]:
@@ -350,6 +391,11 @@ def _parameter_value(name: str, text: str) -> Any:
     except (ValueError, RecursionError):
         pass
     raise BadInput(f"{name} cannot be {text!r}", expected=expected)
+
+
+def _text_of(message: Message) -> str:
+    content = message["content"]
+    return content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
 
 
 def _first_word(text: str) -> tuple[str, str]:
