@@ -108,6 +108,8 @@ class GenerationInput:
     """The client leaves `truncates` to `Settings.truncate_chats`."""
     warnings: tuple[str, ...] = ()
     """A sentence for the client about each part of its request that the model does not get."""
+    thinking_budget: int | None = None
+    """The reasoning is closed after this many tokens. None: no limit."""
 
     @property
     def answers(self) -> int:

@@ -12,7 +12,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -33,6 +33,7 @@ from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import stored_settings, with_defaults
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.structured_output import OutputCheck
+from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budget
 from meshinfer.api.truncation import can_drop_turns, prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
@@ -41,6 +42,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
@@ -78,6 +80,7 @@ class PreparedSessions:
     echoes: tuple[str, ...]
     """The text with which each completion begins."""
     stops: tuple[str, ...]
+    thinking_budget: ThinkingBudget | None = None
 
 
 class Generation:
@@ -320,9 +323,20 @@ class Generation:
             requests.append(request(prompt, answer))
             if len(requests) % _REQUESTS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
-        return PreparedSessions(
-            model, tuple(requests), tuple(prompt.echo for prompt in prompt_by_completion), ask.stops
-        )
+        echoes = tuple(prompt.echo for prompt in prompt_by_completion)
+        return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model))
+
+    async def _thinking_budget(self, model: TextSide) -> ThinkingBudget | None:
+        if self.ask.thinking_budget is None:
+            return None
+        if self.ask.prompts and "thinking_budget" in self.given:
+            self._warnings.append(left_out("thinking_budget", "only a chat has reasoning"))
+        return await trio.to_thread.run_sync(budget_of, self.ask, model, abandon_on_cancel=True)
+
+    def _generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
+        if request.emitted_ids:  # a cancellation must find this session too
+            self.session_ids += (request.session_id,)
+        return self._backend.generate(request)
 
     async def _run_completion(
         self,
@@ -368,7 +382,7 @@ class Generation:
         helpers: tuple[NodeId, ...] = ()
         drafts: DraftCounts | None = None
         with self._metrics.session() as clock:
-            async with self._backend.generate(request) as events:
+            async with within_budget(self._generate, request, prepared.thinking_budget, answer) as events:
                 while True:
                     event = await events.receive()
                     self.progress.note(event)

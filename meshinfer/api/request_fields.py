@@ -124,6 +124,13 @@ def refuse_misspelt(
             raise UnsupportedParameter(path, f"unknown parameter '{path}'", expected=f"perhaps '{near}'")
 
 
+def refuse_misspelt_inside(given: Mapping[str, Any], **objects: type[BaseModel]) -> None:
+    """As `refuse_misspelt`, for the objects in these fields. Some clients also pass on their own camelCase options."""
+    for name, model in objects.items():
+        if isinstance(inner := given.get(name), Mapping):
+            refuse_misspelt(dict.fromkeys(filter(str.islower, inner)), model.model_fields, name)
+
+
 def refuse_misplaced(given: Mapping[str, Any], names: Iterable[str], instead: str) -> None:
     """Raises UnsupportedParameter if the input is in one of these fields of other routes, and not in the field `instead`."""
     for name in filter(given.get, names):

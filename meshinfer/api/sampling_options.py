@@ -15,7 +15,7 @@ from pydantic_core import PydanticKnownError
 
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.request_fields import Int, engine_top_p, parsed_arguments, without_nulls
+from meshinfer.api.request_fields import Int, TokenLimit, engine_top_p, parsed_arguments, without_nulls
 
 MAX_BIASES = 1024
 
@@ -61,6 +61,7 @@ SYNONYMS: Mapping[str, str] = {
     "nsigma": "top_n_sigma",
     "ban_eos_token": "ignore_eos",
     "random_seed": "seed",
+    **dict.fromkeys(("thinking_token_budget", "thinking_budget_tokens", "reasoning_budget"), "thinking_budget"),
 }
 
 # {options that switch a sampler on, with their neutral values} and its details.
@@ -122,6 +123,8 @@ class SamplingOptions(BaseModel):
     ignore_eos: bool = False
     logit_bias: _Biases | None = None
     seed: Annotated[Int, Field(ge=-(2**63), lt=2**64)] | None = None
+    thinking_budget: TokenLimit | None = None
+    """The reasoning is closed after this many tokens. -1: no limit."""
 
     @property
     def sampling(self) -> dict[str, Any]:
@@ -157,7 +160,13 @@ def with_sampling(ask: GenerationInput, options: SamplingOptions) -> GenerationI
         sampling={**ask.sampling, **options.sampling},
         seed=None if options.seed is None else options.seed % 2**64,  # the engine accepts no negative seeds
         dry_breakers=tuple(filter(None, breakers)) if options.dry_multiplier else (),
+        thinking_budget=first_budget(ask.thinking_budget, options.thinking_budget),
     )
+
+
+def first_budget(*given: Any) -> int | None:
+    """The first of these values that limits the reasoning."""
+    return next((each for each in given if type(each) is int and each >= 0), None)
 
 
 def is_sampling_option(name: str) -> bool:

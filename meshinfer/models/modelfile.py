@@ -30,7 +30,7 @@ PARAMETERS: Mapping[str, type] = {
     **dict.fromkeys(("temperature", "top_p", "min_p", "typical_p", "top_n_sigma"), float),
     **dict.fromkeys(("repeat_penalty", "presence_penalty", "frequency_penalty"), float),
     **dict.fromkeys(("xtc_probability", "xtc_threshold", "dry_multiplier", "dry_base"), float),
-    **dict.fromkeys(("dry_allowed_length", "dry_penalty_last_n"), int),
+    **dict.fromkeys(("dry_allowed_length", "dry_penalty_last_n", "thinking_budget"), int),
     **dict.fromkeys(("dry_sequence_breakers", "stop"), list),
     "ignore_eos": bool,
     "logit_bias": dict,

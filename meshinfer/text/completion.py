@@ -92,6 +92,13 @@ class TextAnswer:
         """Number of tool calls."""
         self.has_malformed_call = False
         self.reasoning_tokens = 0
+        self._holds_text = False
+        """The latest text may belong to a marker or a call, or the model has stopped."""
+
+    @property
+    def can_close_reasoning(self) -> bool:
+        """Whether the completion is in its reasoning, and not inside a character, a marker or a call."""
+        return self._parts.in_reasoning and not (self._holds_text or self._unfinished)
 
     @property
     def is_over(self) -> bool:
@@ -101,6 +108,7 @@ class TextAnswer:
     def push(self, token: Generated) -> TextDelta:
         """What can be sent after `token`. A stop token only ends the completion and has no text."""
         if self.is_over or token.token_id in self._stop_token_ids:
+            self._holds_text = True
             return TextDelta("")
         text = self._detokeniser.push(token.token_id)
         name = "" if text else self._model.special_name(token.token_id)
@@ -113,6 +121,8 @@ class TextAnswer:
         was_reasoning = self._parts.in_reasoning
         delta = self._delta(self._parts.push(piece)) if piece else TextDelta("")
         self.reasoning_tokens += was_reasoning or self._parts.in_reasoning
+        if written := (text or name).strip():
+            self._holds_text = was_reasoning and not delta.reasoning.rstrip().endswith(written)
         return delta
 
     def finish(self, *, is_complete: bool = True) -> TextDelta:

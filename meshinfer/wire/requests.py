@@ -51,6 +51,8 @@ class GenerateRequest:
     """One for each digest in `images`."""
     cache_salt: str = ""
     """It hits only the prefix cache of requests with the same salt."""
+    emitted_ids: tuple[int, ...] = ()
+    """The response so far, if this request continues another one. They count towards `max_new_tokens`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from meshinfer.api.anthropic.conversation import is_from_claude_code, template_m
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
 from meshinfer.api.anthropic.tools import ToolChoice, callable_tools, hosted_tool_warnings
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
-from meshinfer.api.errors import UnsupportedParameter
+from meshinfer.api.field_rules import UnservedField, refuse_unserved, unserved_warnings
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
     CacheOptions,
@@ -28,18 +28,37 @@ from meshinfer.api.request_fields import (
     model_id_of,
     reasoning_arguments,
     refuse_misspelt,
+    refuse_misspelt_inside,
 )
-from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import validated
 
-# Fields that would change the response and are not supported.
-_NOT_SERVED: Mapping[str, str] = {
-    "mcp_servers": "nodes do not connect to MCP servers",
-    "container": "code execution is not supported",
-}
+_REFUSED = (
+    UnservedField("mcp_servers", "nodes do not connect to MCP servers"),
+    UnservedField("container", "code execution is not supported"),
+    UnservedField("compaction", "nodes do not summarise conversations"),
+    UnservedField("thread.previous_message_id", "nodes store no conversations, so a request needs all messages"),
+    UnservedField("resumption.token", "nodes store no responses"),
+)
+_REPORTED = (
+    UnservedField("thread", "nodes store no conversations"),
+    UnservedField("resumption.type", "nodes store no responses", unless=("disabled",)),
+    UnservedField("context_management.edits.*.type", "nodes do not edit conversations", ("clear_thinking_20251015",)),
+    UnservedField("context_management.edits.*.keep.type", "the chat template decides", only=("thinking_turns",)),
+    UnservedField("output_config.task_budget", "only 'max_tokens' and 'thinking.budget_tokens' limit a response"),
+    UnservedField("tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
+    *(
+        UnservedField(f"{block}.{path}", reason, unless=("downsize",))
+        for block in ("messages.*.content.*", "messages.*.content.*.content.*")
+        for path, reason in (
+            ("citations.enabled", "responses have no citations"),
+            ("transformations.oversized_image", "large images are always scaled down"),
+        )
+    ),
+)
 
 # OpenAI's names. Anthropic rejects them, too.
 _FOREIGN: Mapping[str, str] = {
@@ -58,8 +77,9 @@ def _fixed(value: Any) -> Any:
 
 class _Thinking(Tolerant):
     type: Literal["enabled", "adaptive", "between_tools", "disabled"]
-    """Reasoning can only be switched on or off."""
-    display: Literal["summarized", "omitted"] | None = None
+    display: Literal["summarized", "omitted", "updates", "titles"] | None = None
+    """All but `omitted` show the whole reasoning."""
+    budget_tokens: TokenLimit | None = None
 
 
 class _Format(Tolerant):
@@ -118,13 +138,14 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
         max_tokens=parsed.max_tokens,
         thoughts="none" if not parsed.thinks or parsed.thinking is None else parsed.thinking.display or "shown",
     )
-    return to_input(parsed), dialect
+    ask = to_input(parsed)
+    return replace(ask, warnings=(*unserved_warnings(body, _REPORTED), *ask.warnings)), dialect
 
 
 @described(body=MessagesBody, answer=TokenCount)
 def adapt_count(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Count the input tokens of a conversation."""
-    parsed = parse_messages({**body, "stream": False})
+    parsed = parse_messages({**body, "stream": False, "compaction": None})
     return replace(to_input(parsed), max_new_tokens=0, only_counted=True, may_truncate=False), CountDialect(
         facts.request_id, parsed.model
     )
@@ -138,10 +159,9 @@ def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
     """
     given = supported_sampling(body, MessagesBody.model_fields)
     given.pop("speed", None)  # Anthropic's fast mode, not a misspelt `seed`
-    for name, reason in _NOT_SERVED.items():
-        if given.get(name):
-            raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
+    refuse_unserved(given, _REFUSED)
     refuse_misspelt(given, MessagesBody.model_fields, foreign=_FOREIGN)
+    refuse_misspelt_inside(given, thinking=_Thinking, output_config=_OutputConfig, tool_choice=ToolChoice)
     return validated(MessagesBody, given)
 
 
@@ -161,7 +181,8 @@ def to_input(body: MessagesBody) -> GenerationInput:
         warnings=tuple(warnings),
         may_truncate=True,
         continues_last=True,
-        template_arguments=reasoning_arguments(body.thinks, body.output_config.effort),
+        template_arguments=reasoning_arguments(body.thinks, _effort(body)),
+        thinking_budget=first_budget(body.thinking and body.thinking.budget_tokens),
         max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,
         stops=tuple(body.stop_sequences or ()),
         tools=callable_tools(body.tools, body.tool_choice, body.messages),
@@ -170,3 +191,12 @@ def to_input(body: MessagesBody) -> GenerationInput:
         and AnswerFormat("json_schema", to_json(answer_format.schema_).decode(), is_strict=True),
     )
     return with_sampling(ask, body)
+
+
+def _effort(body: MessagesBody) -> str | None:
+    """A system message changes the effort for the turns after it."""
+    effort = body.output_config.effort
+    for index, message in enumerate(body.messages):
+        if config := message.get("output_config"):
+            effort = validated(_OutputConfig, config, f"messages.{index}.output_config").effort or effort
+    return effort

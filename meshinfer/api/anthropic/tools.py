@@ -15,6 +15,7 @@ from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import left_out
 from meshinfer.api.request_fields import Tolerant
+from meshinfer.api.sse import to_json
 from meshinfer.api.validation import shown, what_is
 
 # Anthropic's server tools. They are ignored if there are other tools, since a model can always do without them.
@@ -101,14 +102,20 @@ def _definition(tool: Mapping[str, Any], path: str) -> dict[str, Any]:
     if not isinstance(schema, Mapping):
         where = f"{path}.input_schema"
         raise BadParameter(where, what_is(where, schema), expected="a JSON schema")
-    function = {"name": name, "description": tool.get("description") or "", "parameters": schema}
+    function = {"name": name, "description": _description(tool), "parameters": schema}
     return {"type": "function", "function": function | ({"strict": True} if tool.get("strict") is True else {})}
+
+
+def _description(tool: Mapping[str, Any]) -> str:
+    """Chat templates have no other place for examples."""
+    text, examples = tool.get("description") or "", tool.get("input_examples")
+    return f"{text}\n\nExample inputs: {to_json(examples).decode()}".lstrip() if examples else text
 
 
 def _changes(messages: Sequence[Mapping[str, Any]]) -> Iterator[Block]:
     """The blocks that show or hide a tool, in their order."""
     for index, message in enumerate(messages):
-        for path, block in blocks_of(message.get("content"), f"messages.{index}.content"):
+        for path, block in blocks_of(message.get("content") or "", f"messages.{index}.content"):
             if block.get("type") in ("tool_addition", "tool_removal"):
                 yield block
             elif block.get("type") == "tool_result" and isinstance(block.get("content"), list):

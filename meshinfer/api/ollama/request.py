@@ -18,6 +18,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.field_rules import UnservedField, refuse_unserved
 from meshinfer.api.images.parts import Content, ImageSource, joined, left_out, misplaced, with_notes, without_images
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
@@ -188,6 +189,7 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     if body.get("template"):
         what = "'template' is not supported: each model has its own"
         raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
+    refuse_unserved(body, (UnservedField(name, "no model generates images") for name in ("width", "height", "steps")))
     parsed = validated(GenerateBody, _supported(body, GenerateBody))
     if not (parsed.prompt or parsed.suffix or parsed.images):
         refuse_misplaced(body, ("messages", "input"), "prompt")

@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Raw
-from pydantic import BeforeValidator, Field
+from pydantic import AliasChoices, BeforeValidator, Field
 
 from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import (
@@ -44,6 +44,7 @@ from meshinfer.api.request_fields import (
     MAX_MESSAGES,
     Int,
     TextContent,
+    TokenLimit,
     Tolerant,
     is_attachment,
     join_parts,
@@ -51,10 +52,12 @@ from meshinfer.api.request_fields import (
     positive_limit,
     reasoning_arguments,
     refuse_misspelt,
+    refuse_misspelt_inside,
     template_call,
     with_parsed_messages,
     without_nulls,
 )
+from meshinfer.api.sampling_options import first_budget
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
 from meshinfer.api.sse import to_json
@@ -109,12 +112,16 @@ class _Reasoning(Tolerant):
 
     effort: Effort | None = None
     enabled: bool | None = None
+    max_tokens: TokenLimit | None = None
 
 
 class _Thinking(Tolerant):
     """The form of DeepSeek, GLM and Kimi."""
 
     type: Literal["enabled", "disabled", "adaptive", "auto"]
+    budget_tokens: Annotated[
+        TokenLimit | None, Field(validation_alias=AliasChoices("budget_tokens", "budgetTokens"))
+    ] = None
 
 
 class ChatBody(OpenAiBody):
@@ -153,6 +160,7 @@ def parse_chat(body: Mapping[str, Any]) -> ChatBody:
     Raises:
         BadParameter: a field is wrong, unknown or unsupported. The error names the first one.
     """
+    refuse_misspelt_inside(body, reasoning=_Reasoning, thinking=_Thinking)
     parsed = validated(ChatBody, with_parsed_messages(supported_fields(body), _parse_message))
     if parsed.top_logprobs is not None and not parsed.logprobs:
         raise BadParameter("top_logprobs", "'top_logprobs' without logprobs", expected="logprobs: true as well")
@@ -220,6 +228,12 @@ def to_ask(body: ChatBody) -> GenerationInput:
         truncates=body.truncation == "auto",
         may_truncate="truncation" not in body.model_fields_set,
         warnings=tuple(warnings),
+        thinking_budget=first_budget(
+            common.thinking_budget,
+            body.thinking and body.thinking.budget_tokens,
+            body.reasoning and body.reasoning.max_tokens,
+            *map((body.chat_template_kwargs or {}).get, ("thinking_budget", "reasoning_budget")),
+        ),
     )
 
 

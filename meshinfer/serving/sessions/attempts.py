@@ -48,7 +48,7 @@ class TokenLog:
     def continue_on(self, placement: Placement) -> None:
         """Continue on `placement`. Raises GenerationFailed if another version of the model generated the log."""
         model_digest = placement.model_digest
-        if self.emitted and self.model_digest != model_digest:
+        if self.emitted and self.model_digest not in ("", model_digest):
             raise GenerationFailed(
                 f"the first {len(self.emitted)} tokens of the response come from version {self.model_digest[:12]} "
                 f"of the model, and only version {model_digest[:12]} is available now",
@@ -203,7 +203,7 @@ class Attempts(Retries):
 
     def __init__(self, request: GenerateRequest, wait_seconds: float = 0.0) -> None:
         super().__init__(wait_seconds)
-        self.log = TokenLog()
+        self.log = TokenLog(list(request.emitted_ids))
         self._request = request
 
     @property

@@ -195,7 +195,9 @@ class Sessions:
 
     @asynccontextmanager
     async def _serve(self, request: GenerateRequest, kind: Callable[..., Answering]) -> AsyncGenerator[EventStream]:
-        nursery = self._admit(len(self._running) - self._embedding, self._this_node.settings.request_queue_limit)
+        nursery = self._nursery
+        if nursery is None or self._is_drained or not request.emitted_ids:  # a response that has begun was admitted
+            nursery = self._admit(len(self._running) - self._embedding, self._this_node.settings.request_queue_limit)
         events, scope, done = EventStream(EVENT_BUFFER), trio.CancelScope(), trio.Event()
         self._running[request.session_id] = scope
         # Not in a nursery of its own: that would wrap the reader's exceptions in an exception group.

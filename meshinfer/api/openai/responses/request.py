@@ -16,7 +16,8 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
-from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.errors import BadParameter
+from meshinfer.api.field_rules import UnservedField, refuse_unserved, unserved_warnings
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
@@ -36,10 +37,11 @@ from meshinfer.api.request_fields import (
     positive_limit,
     reasoning_arguments,
     refuse_misspelt,
+    refuse_misspelt_inside,
 )
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.api.sse import to_json
@@ -48,14 +50,25 @@ from meshinfer.api.validation import validated
 MAX_METADATA_BYTES = 16 * 1024
 """OpenAI allows 16 pairs of up to 576 characters. Each event about the whole response repeats them."""
 
-# Fields that would change the response and are not supported, with the values that ask for what happens anyway.
-_NOT_SERVED: Mapping[str, tuple[tuple[Any, ...], str]] = {
-    "background": ((False,), "a response lives as long as its connection"),
-    "conversation": ((), "nodes store no conversations: use 'previous_response_id' or send all items"),
-    "prompt": ((), "nodes store no prompts"),
-    "top_logprobs": ((0,), "log-probabilities are only given by /v1/chat/completions"),
-    "moderation": ((), "moderation is not available"),
-}
+_NO_LOGPROBS = "log-probabilities are only given by /v1/chat/completions"
+_REFUSED = (
+    UnservedField("background", "a response lives as long as its connection"),
+    UnservedField("background_options.continuation_id", "a response lives as long as its connection"),
+    UnservedField("conversation", "nodes store no conversations: use 'previous_response_id' or send all items"),
+    UnservedField("prompt", "nodes store no prompts"),
+    UnservedField("top_logprobs", _NO_LOGPROBS),
+    UnservedField("moderation", "moderation is not available"),
+)
+_REPORTED = (
+    UnservedField("include.*", _NO_LOGPROBS, only=("message.output_text.logprobs",)),
+    UnservedField("context_management", "nodes do not summarise conversations"),
+    UnservedField("text.verbosity", "no model has this setting", unless=("medium",)),
+    UnservedField("reasoning.mode", "no model has this setting", unless=("standard",)),
+    UnservedField("reasoning.experimental", "no model has this setting"),
+    UnservedField("reasoning.context", "the chat template decides", unless=("auto",)),
+    UnservedField("tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
+    UnservedField("tools.*.tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
+)
 
 # Names of chat completions. OpenAI rejects them here, too.
 _FOREIGN: Mapping[str, str] = {
@@ -71,11 +84,18 @@ class _Reasoning(Tolerant):
     summary: str | None = None
     generate_summary: str | None = None
     """The old name of `summary`."""
+    max_tokens: TokenLimit | None = None
+    """OpenRouter's thinking budget."""
+
+
+class _PromptCache(Tolerant):
+    prewarm: bool | None = None
+    """Only fill the prefix cache. The response ends with its first token."""
 
 
 class _Text(Tolerant):
     format: dict[str, Any] | None = None
-    verbosity: Literal["medium"] | None = None
+    verbosity: Literal["low", "medium", "high"] | None = None
 
 
 _INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "object"}}, {"type": "null"}]}
@@ -100,6 +120,7 @@ class ResponsesBody(Tolerant, SamplingOptions, CacheOptions):
     truncation: Literal["auto", "disabled"] = "disabled"
     """`auto` drops the oldest items of a conversation that does not fit."""
     metadata: dict[str, Any] | None = None
+    prompt_cache_options: _PromptCache = _PromptCache()
 
 
 def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
@@ -109,10 +130,9 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
         BadParameter: a field is wrong or unsupported. The error names the first one.
     """
     given = supported_sampling(body, ResponsesBody.model_fields)
-    for name, (harmless, reason) in _NOT_SERVED.items():
-        if name in given and given[name] not in harmless:
-            raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
+    refuse_unserved(given, _REFUSED)
     refuse_misspelt(given, ResponsesBody.model_fields, foreign=_FOREIGN)
+    refuse_misspelt_inside(given, reasoning=_Reasoning, text=_Text)
     parsed = validated(ResponsesBody, given)
     if (size := len(to_json_in_steps(parsed.metadata or {}))) > MAX_METADATA_BYTES:
         raise BadParameter("metadata", f"'metadata' has {size} bytes", expected=f"at most {MAX_METADATA_BYTES}")
@@ -145,14 +165,15 @@ class ResponsesApi(Endpoints):
             model_id=model_id_of(parsed.model),
             messages=messages,
             template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
-            max_new_tokens=positive_limit(parsed.max_output_tokens),
+            max_new_tokens=1 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
             streams_calls=parsed.stream,
             answer_format=answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
             may_truncate="truncation" not in parsed.model_fields_set,
-            warnings=tuple(warnings),
+            warnings=(*unserved_warnings(body, _REPORTED), *warnings),
+            thinking_budget=first_budget(parsed.reasoning.max_tokens),
         )
         image_bytes = dict(previous.image_bytes) if previous else {}
         new_image_bytes = sum(len(image.data) for image in sources_in(asked.messages)) - sum(image_bytes.values())

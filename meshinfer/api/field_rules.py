@@ -1,0 +1,58 @@
+"""Refuses or reports request fields that ask for something unsupported, at any depth. Pure.
+
+A field is refused if the response would be wrong without it. If the response is still usable, the client gets a warning:
+coding agents send such fields unasked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from meshinfer.api.errors import UnsupportedParameter
+from meshinfer.api.images.parts import left_out
+
+
+@dataclass(frozen=True, slots=True)
+class UnservedField:
+    """A field without its intended effect."""
+
+    path: str
+    """Names with dots between them. `*` stands for each entry of a list."""
+    reason: str
+    unless: tuple[Any, ...] = ()
+    """Values that ask for what happens anyway. Empty values always do."""
+    only: tuple[Any, ...] = ()
+    """If given, all other values do."""
+
+    def places(self, body: Mapping[str, Any]) -> Iterator[str]:
+        """The paths at which `body` asks for it."""
+        for path, value in _values_at(body, self.path.split(".")):
+            if value and value not in self.unless and (not self.only or value in self.only):
+                yield ".".join(map(str, path))
+
+
+def refuse_unserved(body: Mapping[str, Any], fields: Iterable[UnservedField]) -> None:
+    """Raises UnsupportedParameter for the first of `fields` that `body` asks for."""
+    for field in fields:
+        for path in field.places(body):
+            raise UnsupportedParameter(path, f"'{path}' is not supported: {field.reason}", do="leave it out")
+
+
+def unserved_warnings(body: Mapping[str, Any], fields: Iterable[UnservedField]) -> tuple[str, ...]:
+    """One warning for each of `fields` that `body` asks for."""
+    return tuple(left_out(path, field.reason) for field in fields if (path := next(field.places(body), None)))
+
+
+_Path = tuple[str | int, ...]
+
+
+def _values_at(value: Any, names: Sequence[str], path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
+    if not names:
+        yield path, value
+    elif names[0] == "*" and isinstance(value, list):
+        for index, entry in enumerate(value):
+            yield from _values_at(entry, names[1:], (*path, index))
+    elif isinstance(value, Mapping) and names[0] in value:
+        yield from _values_at(value[names[0]], names[1:], (*path, names[0]))
