@@ -43,6 +43,7 @@ from meshinfer.serving.model_files.deletions import ModelDeletions
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.hub_models import HubModels
+from meshinfer.serving.model_files.namesakes import Namesakes
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
 from meshinfer.serving.model_files.spare_layers import SpareLayers
 from meshinfer.serving.model_files.spreading import Spreading
@@ -267,6 +268,7 @@ class AgentParts:
         self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread)
         self.deletions = ModelDeletions(serving, store, self.transfers, self._announce_models)
         self.followed = FollowedModels(serving, store, self.deletions, self.transfers, self._announce_models)
+        self.namesakes = Namesakes(serving, store, self.deletions, self._announce_models)
         self.spares = SpareLayers(this_node, serving.planner.node_waits.absences, files.free_layers)
         self.backend = ServingBackend(
             serving,

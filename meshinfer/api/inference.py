@@ -28,7 +28,7 @@ from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import given_parameters
-from meshinfer.api.model_lookup import known_model, names_in, taken, up_to_date
+from meshinfer.api.model_lookup import known_model, model_with_id, names_in, taken, up_to_date
 from meshinfer.api.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
@@ -101,7 +101,7 @@ class InferenceApi:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects it
-            meant = await known_model(self._backend, name)
+            meant = await (model_with_id if adapt is adapt_bench else known_model)(self._backend, name)
             if adapt is not adapt_bench:  # it measures weights, whatever their names
                 names_in(self._backend).require_usable(name, meant)
             body = {**given, "model": _for_adapter(name, meant)} if meant else given

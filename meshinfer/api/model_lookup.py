@@ -11,9 +11,11 @@ from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.client_keys import needs_owner
 from meshinfer.api.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames
 from meshinfer.api.request_fields import model_id_of
+from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
-from meshinfer.models.sources.other_stores import find_model
+from meshinfer.models.sources.other_stores import FoundModel, find_model
+from meshinfer.models.versions import displaced_versions, namesake_records
 
 _searching = trio.CapacityLimiter(1)
 """One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
@@ -23,7 +25,8 @@ _ANNOUNCE_SECONDS = 10.0
 
 def names_in(backend: Backend, more: Iterable[ModelId] = ()) -> ModelNames:
     """The names of the mesh's models, and of `more` that a route knows."""
-    return ModelNames([*nameable_models(backend), *more], backend.registry.records)
+    namesakes = namesake_records(backend.topology().nodes, backend.node_id, backend.registry.found_namesakes)
+    return ModelNames([*nameable_models(backend), *more], [*backend.registry.records, *namesakes])
 
 
 async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel | None:
@@ -31,14 +34,42 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
 
     Raises:
         UnknownModel: it can mean several models.
+        Refused: it means a model of this node that has to be renamed, and that fails.
     """
     if len(name) > MAX_NAME_CHARACTERS:
         return None
-    names = names_in(backend, more)
-    if meant := names.exact(name):
+    more = tuple(more)
+    with trio.CancelScope() as renaming:
+        while (meant := await _resolved(names_in(backend, more), name)) and _is_displaced(backend, meant.model_id):
+            renaming.deadline = min(renaming.deadline, trio.current_time() + _ANNOUNCE_SECONDS)
+            await trio.sleep(0.1)
         return meant
+    raise Refused(
+        f"another laptop has a different {name}, and this one cannot be renamed yet", do="see the agent's log"
+    )
+
+
+async def model_with_id(backend: Backend, text: str) -> MeantModel | None:
+    """As `known_model`, for routes that take ids: these mean the same model on every node."""
+    return await known_model(backend, names_in(backend).name_of_id(text))
+
+
+async def _resolved(names: ModelNames, name: str) -> MeantModel | None:
+    if not (meant := names.exact(name)):
+        meant = names.resolve(name, await _find(name))
+    if meant and not (meant.own or meant.found) and meant.model_id not in names.held:  # a namesake in another program
+        return replace(meant, found=await _find(meant.model_id))
+    return meant
+
+
+async def _find(name: str) -> FoundModel | None:
     async with _searching:
-        return names.resolve(name, await trio.to_thread.run_sync(find_model, name))
+        return await trio.to_thread.run_sync(find_model, name)
+
+
+def _is_displaced(backend: Backend, model_id: ModelId) -> bool:
+    versions = displaced_versions(backend.topology().nodes, backend.node_id, backend.registry.deletions)
+    return any(each.model_id == model_id for each in versions)
 
 
 async def look_up(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel:
@@ -89,6 +120,6 @@ def name_keeper(backend: Backend, name: str) -> Callable[[ModelId], Awaitable[No
     held = nameable_models(backend)
 
     async def keep(model_id: ModelId) -> None:
-        await backend.registry.put(ModelNames(held, backend.registry.records).after_pull(name, model_id))
+        await backend.registry.put(ModelNames(held, names_in(backend).records).after_pull(name, model_id))
 
     return keep

@@ -9,6 +9,8 @@ A name means the first of these. Case and a final `:latest` do not count.
 5. a model that it describes: `gpt2` for `openai-community/gpt2`, `llama3.2:1b` for `owner/Llama-3.2-1B-Instruct-4bit`.
    Not if the name has had a model of its own, which may be deleted or away.
 
+If different models have one id (`models.lineage`), its names mean the one that this node has brought.
+
 Commands then accept any unambiguous part of a name (`cli/model_choice.py`). HTTP clients do not: their default model must
 not select another one by accident.
 """
@@ -18,16 +20,26 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import NAMED_MODELS, held_named, parse_model_name
+from meshinfer.models.lineage import shared_id
 from meshinfer.models.ollama_names import LATEST, ollama_id
 from meshinfer.models.sources.other_stores import FoundModel
-from meshinfer.wire.model_records import CLIENT_KEY, DELETION, OWN, PULLED, UNLISTED, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import (
+    CLIENT_KEY,
+    DELETION,
+    NAMESAKE,
+    OWN,
+    PULLED,
+    UNLISTED,
+    ModelRecord,
+    ModelSettings,
+)
 
 MAX_NAME_CHARACTERS = 256
 
@@ -47,11 +59,13 @@ class MeantModel:
     """Set if only another program holds the weights."""
     pulled_as: str = ""
     """The name, if the weights were pulled under it and under another one besides their id."""
+    distinct_id: str = ""
+    """Set if `model_id`, as a name, means a namesake on this node."""
 
     @property
     def name(self) -> str:
         """A name that means the same on every node."""
-        return self.own.key if self.own else self.model_id
+        return self.own.key if self.own else self.distinct_id or self.model_id
 
     @property
     def settings(self) -> ModelSettings:
@@ -77,10 +91,14 @@ class ModelNames:
         plain = plain_name(name)
         if own := self._live(OWN, plain):
             return MeantModel(ModelId(own.model_id), own)
+        if namesake := self._live(NAMESAKE, plain):
+            return self._with_id(namesake.model_id)
         with suppress(BadInput):
             if not _OLLAMA_TAG.fullmatch(plain) and (model_id := parse_model_name(plain, self.held)) in self.held:
-                return self._with_id(model_id, plain)
+                return self._with_id(self.id_here(model_id), plain)
         pulled = self._live(PULLED, plain)
+        if pulled and (namesake := self._live(NAMESAKE, pulled.model_id)):
+            return self._with_id(namesake.model_id)
         return self._with_id(pulled.model_id, plain) if pulled and pulled.model_id in self.held else None
 
     def resolve(self, name: str, found: FoundModel | None = None) -> MeantModel | None:
@@ -94,10 +112,20 @@ class ModelNames:
         plain = plain_name(name)
         is_found = found and plain.casefold() in {plain_name(found.name).casefold(), found.model_id.casefold()}
         if not is_found and (described := self._described(plain)):
-            return self._with_id(described)
+            return self._with_id(self.id_here(described))
         if found is None:
             return None
+        found = replace(found, model_id=self.id_here(found.model_id))
         return self._with_id(found.model_id) if found.model_id in self.held else MeantModel(found.model_id, None, found)
+
+    def id_here(self, model_id: str) -> ModelId:
+        """The id of this node's namesake of a model, or else the model's own."""
+        return ModelId(namesake.model_id if (namesake := self._live(NAMESAKE, model_id)) else model_id)
+
+    def name_of_id(self, model_id: str) -> str:
+        """A name that means the model with this id, even if this node has a namesake of it."""
+        others = self._all(NAMESAKE, model_id) if self._live(NAMESAKE, model_id) else []
+        return others[0].key if others else model_id
 
     def own_models(self, model_id: str = "") -> list[ModelRecord]:
         """The own models on these weights, or all."""
@@ -122,8 +150,10 @@ class ModelNames:
 
     def listed(self, model_id: ModelId) -> dict[str, MeantModel]:
         """The listed names of these weights. Pulled names come first, or the id if there is none. Own models follow."""
-        pulled = [each.key for each in self._all(PULLED, model_id)]
-        names = [name for name in pulled if (meant := self.exact(name)) and meant.model_id == model_id] or [model_id]
+        known_as = shared_id(model_id) if self.id_here(shared_id(model_id)) == model_id else model_id
+        pulled = [each.key for each in self._all(PULLED, known_as)]
+        names = [name for name in pulled if (meant := self.exact(name)) and meant.model_id == model_id]
+        names = names or [self.name_of_id(model_id) if known_as == model_id else known_as]
         shown = {name: self._with_id(model_id) for name in names if not self._live(OWN, name)}
         own = {each.key: MeantModel(model_id, each) for each in self.own_models(model_id)}
         return own if self.is_unlisted(model_id) else shown | own
@@ -131,7 +161,9 @@ class ModelNames:
     def after_pull(self, name: str, model_id: ModelId) -> list[ModelRecord]:
         """The records to add when `name` has been pulled as `model_id`. `held` are the models from before."""
         plain = plain_name(name)
-        if self._live(OWN, plain):
+        # Records hold on every node, so one for a namesake would take the name from the other model.
+        is_namesake = shared_id(model_id) in self.held or self._all(NAMESAKE, model_id)
+        if self._live(OWN, plain) or (is_namesake and not self._live(UNLISTED, model_id)):
             return []
         earlier = self._all(PULLED, model_id)
         deletion, unlisted = self._live(DELETION, model_id), self._live(UNLISTED, model_id)
@@ -180,6 +212,8 @@ class ModelNames:
         own = self._live(OWN, model_id)
         if own and own.model_id == model_id:
             return MeantModel(ModelId(model_id), own)
+        if (distinct := self.name_of_id(model_id)) != model_id:
+            return MeantModel(ModelId(model_id), distinct_id=distinct)
         names = {each.key.casefold(): each.key for each in self._all(PULLED, model_id) if each.key != model_id}
         return MeantModel(ModelId(model_id), pulled_as=names.get(plain.casefold(), "") if len(names) > 1 else "")
 

@@ -138,7 +138,8 @@ class ModelsApi(Endpoints):
     def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts], names: ModelNames) -> dict[str, Any]:
         by_name: dict[str, dict[str, Any]] = {}
         for entry in sorted(held, key=lambda each: list_rank(facts[each.model_id].capabilities)):
-            ids = [] if names.is_unlisted(entry.model_id) else [entry.model_id]  # released programs look for the id
+            # Released programs look for the id.
+            ids = [] if names.is_unlisted(entry.model_id) else [names.name_of_id(entry.model_id)]
             for name in (*names.listed(entry.model_id), *ids):
                 by_name[name] = self._public(name, entry, facts[entry.model_id])
         data = list(by_name.values())

@@ -91,14 +91,21 @@ def mesh_names(url: str, api_key: str, more: Iterable[str] = ()) -> ModelNames:
 def home_names(home: Path | None, api_key: str, stored: Iterable[str]) -> ModelNames:
     """The names of the `stored` models. The mesh's models are included if the home's agent runs."""
     from meshinfer.api.model_names import ModelNames
+    from meshinfer.models.lineage import shared_id
     from meshinfer.models.record_files import read_records
+    from meshinfer.wire.model_records import NAMESAKE, ModelRecord
 
-    url = api_of(place := home_or_default(home))
-    return ModelNames(mesh_names(url, api_key, stored).held if url else stored, read_records(place))
+    if url := api_of(place := home_or_default(home)):
+        mesh = mesh_names(url, api_key, stored)
+        stored, namesakes = mesh.held, [each for each in mesh.records if each.kind == NAMESAKE]
+    else:
+        renamed = (each.info.card.model_id for each in store_of(home).manifests() if each.keeps_name)
+        namesakes = [ModelRecord(NAMESAKE, shared_id(each), each) for each in renamed]
+    return ModelNames(stored, [*read_records(place), *namesakes])
 
 
 def weights_of(url: str, api_key: str, model: str) -> str:
-    """The id under which a resolved name is loaded. It differs only for an own model."""
+    """The id under which a resolved name is loaded. It differs only for an own model or a namesake."""
     return _own_models(_catalogue(url, api_key)).get(model, model)
 
 
@@ -141,7 +148,7 @@ def _by_name(url: str, api_key: str) -> dict[str, Any]:
 
 
 def _own_models(answer: Any) -> dict[str, str]:
-    own = (each for each in answer.get("names", ()) if each["kind"] == "own")
+    own = (each for each in answer.get("names", ()) if each["kind"] in ("own", "namesake"))
     return {each["key"]: each["model_id"] for each in own if each["model_id"]}
 
 

@@ -10,7 +10,7 @@ import typer
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, get, post, visible_nodes
-from meshinfer.cli.agent_lookup import agent_url, meant_model, mesh_names, store_of, usable_context
+from meshinfer.cli.agent_lookup import agent_url, home_names, meant_model, mesh_names, store_of, usable_context
 from meshinfer.cli.instances import cache_tokens, is_answering, is_embedder
 from meshinfer.cli.mesh_texts import name_of, route
 from meshinfer.cli.model_facts import print_field, print_model
@@ -21,7 +21,6 @@ from meshinfer.cli.options import (
     JsonOption,
     ModelArgument,
     VerboseOption,
-    home_or_default,
 )
 from meshinfer.cli.progress import load_text, waiting_text
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
@@ -50,8 +49,6 @@ def list_usable(
 
 
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
-    from meshinfer.api.model_names import ModelNames
-    from meshinfer.models.record_files import read_records
     from meshinfer.models.sources.other_stores import not_stored
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
@@ -66,7 +63,7 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
     if not api:
         for held in store_of(home).held():
             rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
-    names = mesh_names(found[0], api_key, rows) if found else ModelNames(rows, read_records(home_or_default(home)))
+    names = mesh_names(found[0], api_key, rows) if found else home_names(home, api_key, rows)
     for own in names.own_models():
         rows.setdefault(own.model_id, row(own.model_id, "", 0, [f"no laptop has {own.model_id}"]))
     listed = [
@@ -76,8 +73,9 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
         if meant.own or each["digest"]
     ]
     for other in () if api else not_stored(store_of(home), reads_headers=False):
-        if not other.problem and other.model_id not in names.held:
-            name = other.model_id if names.exact(other.name) else other.name  # that name is taken in the mesh
+        if not other.problem and (model_id := names.id_here(other.model_id)) not in names.held:
+            is_taken = (meant := names.exact(other.name)) and (meant.own or meant.model_id != model_id)
+            name = model_id if is_taken else other.name
             listed.append(row(name, "", other.size_bytes, [other.program]))
     return listed
 

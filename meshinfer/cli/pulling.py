@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import FileInUse, MeshinferError, MissingExtra, NoRoom
-from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import delete, get, instances_here, stream_lines
 from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.engine.extras import offering_extra
@@ -67,8 +66,13 @@ def get_model(
         raise
     for note in notes:
         err.print(printable(note), markup=False, soft_wrap=True)
+    name = info.card.model_id
+    _wait_for_agent(api_of(home), api_key, info)
+    if store.info(name) is None and (renamed := store.renamed(name)):
+        info = renamed.info
+        note = f"Another laptop has a different {name}. This one is {name} here, and {info.card.model_id} everywhere."
+        err.print(note, markup=False, soft_wrap=True)
     store.require_trusted(info.card.model_id)
-    _wait_for_agent(api_of(home), api_key, info.card.model_id, info.card.digest)
     return info
 
 
@@ -155,13 +159,16 @@ def _from_mesh(
     return None if stored else info
 
 
-def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: str) -> None:
-    """Wait until this home's agent has noticed a new model with `digest` in its store.
+def _wait_for_agent(api: str | None, api_key: str, info: ModelInfo) -> None:
+    """Wait until this home's agent has noticed a new model in its store, and has renamed it if its id is taken.
 
     The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
     """
+    from meshinfer.models.lineage import distinct_id
+
     if api is None:
         return
+    model_ids = info.card.model_id, distinct_id(info.card.model_id, info.lineage)
     deadline = time.monotonic() + AGENT_LOOKS_SECONDS
     try:
         own = get(api, api_key, "/node_id")
@@ -169,9 +176,10 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
             offered = [
                 each.get("digest")
                 for each in get(api, api_key, "/models")["models"]
-                if each["model_id"] == model_id and own in each["node_ids"]
+                if each["model_id"] in model_ids and own in each["node_ids"]
             ]
-            if digest in offered:
+            if info.card.digest in offered:
+                get(api, api_key, f"/v1/models/{info.card.model_id}")  # it responds after the renaming
                 return
             time.sleep(0.1)
     except MeshinferError:

@@ -49,8 +49,8 @@ def unload(
     url = agent_url(api, home, updates=False)  # a restart would unload the other models too
     instances = get(url, api_key, "/instance")["instances"]
     loaded = [each["model_id"] for each in instances]
-    if model not in loaded:
-        names = mesh_names(url, api_key, loaded)
+    names = mesh_names(url, api_key, loaded)
+    if model not in loaded or names.id_here(model) != model:
         # An alias means its loaded form, and `llama3.2` its loaded size.
         among_loaded = ModelNames(loaded, names.records)
         meant = among_loaded.exact(model) if is_alias(model) and model not in names.held else None

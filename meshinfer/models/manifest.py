@@ -95,6 +95,12 @@ class Manifest:
         return self.provenance.origin or of_earlier_release.get(kind, self.info.repository.rpartition("@")[0])
 
     @property
+    def keeps_name(self) -> bool:
+        """Whether the model has a distinct id (`models.lineage`), and was not copied from a peer under that id."""
+        model_id, lineage = self.info.card.model_id, self.info.lineage
+        return bool(lineage) and model_id.endswith(f"-{lineage}") and not self.source.startswith(f"peer {model_id} ")
+
+    @property
     def hub_source(self) -> str:
         """`ADDRESS owner/name@revision` if a hub has these weight files, otherwise empty."""
         kind, _, name = self.source.partition(" ")

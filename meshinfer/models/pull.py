@@ -100,6 +100,8 @@ def pull(
     """
     watch = ProgressObserver(progress, should_stop)
     model_id, origin = choice.locate(what, store, as_id, local=local)
+    if origin not in ("", model_id) and (renamed := store.renamed(model_id)):
+        model_id = renamed.info.card.model_id
     if trust_code and as_id is None and not is_path(what) and (held := store.info(model_id)):
         directory = store.path(model_id)
         if code_files(directory) and not is_trusted(directory):  # the user has read this code, not a newer version

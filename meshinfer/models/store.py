@@ -21,7 +21,7 @@ from pathlib import Path
 
 from meshinfer import __version__
 from meshinfer.base.errors import CorruptModel, MeshinferError, Refused, UnknownModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
@@ -31,6 +31,7 @@ from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.hub_copies import LEDGER, HubCopy, update_ledger
+from meshinfer.models.lineage import distinct_id, lineage_at
 from meshinfer.models.manifest import (
     FORMAT,
     GGUF_FORMAT,
@@ -250,7 +251,9 @@ class ModelStore:
             card = engine_jobs.describe(staging.files, model_id, watch, digest=joint_digest(staging.files, weights))
         else:
             card = describe(staging.files, model_id, watch)
-        info = ModelInfo(card, tuple(files), *pulled)
+        earlier = copy_of or (self.info(model_id) if staging.replaces else None)
+        lineage = (earlier and earlier.lineage) or lineage_at(staging.provenance.origin, model_id)
+        info = ModelInfo(card, tuple(files), *pulled, lineage)
         check_info(info, model_id)
         version = GGUF_FORMAT if has_gguf(info) else FORMAT
         manifest = Manifest(version, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
@@ -278,12 +281,25 @@ class ModelStore:
         if held and (held.provenance.reason or held.provenance.follows):
             with self.making(model_id, ProgressObserver()):
                 held = self._require(model_id)
-                claimed = replace(held, provenance=replace(held.provenance, reason="", follows=None))
-                path = self._place(model_id) / MANIFEST
-                verified = path.stat()
-                write_atomically(path, encode_manifest(claimed))
-                with suppress(OSError):  # `intact_files` takes this time for that of the last verification
-                    os.utime(path, ns=(verified.st_atime_ns, verified.st_mtime_ns))
+                self._rewrite(replace(held, provenance=replace(held.provenance, reason="", follows=None)))
+
+    def make_distinct(self, model_id: ModelId) -> None:
+        """Rename a stored model to its `distinct_id`. Raises as `remove`, and Refused if that id is taken."""
+        with disk_errors(self.root, model_id), self.directory.lock(model_id, ProgressObserver(), 0.0):
+            held = self._require(model_id)
+            new_id = parse_model_id(distinct_id(model_id, held.info.lineage))
+            with self.directory.lock(new_id, ProgressObserver(), 0.0):
+                if self._place(new_id).exists():
+                    raise Refused(f"{new_id} is here already", do=f"`meshinfer rm {new_id}`")
+                move(self._place(model_id), self._place(new_id))
+                self._rewrite(self._require(new_id))
+
+    def renamed(self, model_id: ModelId) -> Manifest | None:
+        """The stored model that has lost this id to a namesake."""
+        kept = (each for each in self.manifests() if each.keeps_name)
+        return next(
+            (each for each in kept if each.info.card.model_id == distinct_id(model_id, each.info.lineage)), None
+        )
 
     def update_hub_copies(self, added: HubCopy | None = None) -> None:
         """Record what a pull has added to the hub's cache, and delete our files there that no stored model has."""
@@ -416,6 +432,13 @@ class ModelStore:
     def _place(self, model_id: ModelId) -> Path:
         return self.root / directory_name(model_id)
 
+    def _rewrite(self, manifest: Manifest) -> None:
+        path = self._place(manifest.info.card.model_id) / MANIFEST
+        verified = path.stat()
+        write_atomically(path, encode_manifest(manifest))
+        with suppress(OSError):  # `intact_files` takes this time for that of the last verification
+            os.utime(path, ns=(verified.st_atime_ns, verified.st_mtime_ns))
+
     def _files(self, model_id: ModelId) -> StoredFiles:
         return StoredFiles(self._place(model_id), self._require(model_id).info)
 
@@ -438,5 +461,10 @@ class ModelStore:
         if (known := self._manifests.get(path)) and known[0] == seen:
             return known[1]
         manifest = decode_manifest(read_file(path), str(path.parent))
+        card = manifest.info.card
+        lineage = manifest.info.lineage or lineage_at(manifest.origin, card.model_id)  # earlier releases stored none
+        if path.parent.name == directory_name(new_id := distinct_id(card.model_id, lineage)):
+            card = replace(card, model_id=new_id)  # so `make_distinct` is one atomic step
+        manifest = replace(manifest, info=replace(manifest.info, card=card, lineage=lineage))
         self._manifests[path] = (seen, manifest)
         return manifest

@@ -3,39 +3,46 @@
 Each node announces the newest version of each model that it stores, whole or in part. A node that copies a model takes
 over the time of its pull, so a copy of an old version never counts as new. Times come from a hybrid logical clock
 (`ModelStore.pull_time_ms`), so a wrong wall clock does not change their order among nodes that see each other.
+
+Only a version of the same lineage replaces a model. Of namesakes, the hub's keeps the id, or else the one that was pulled first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.models.lineage import PUBLIC, distinct_id, shared_id
 from meshinfer.models.manifest import files_digest
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.topology.card import ModelVersion, NodeCard
 from meshinfer.wire.messages import ModelInfo
+from meshinfer.wire.model_records import NAMESAKE, ModelRecord
 
 _VERSIONS_ON_CARD = 64
 """The limit of `NodeCard.versions`."""
 
 
 def version_of(info: ModelInfo) -> ModelVersion:
-    return ModelVersion(info.card.model_id, info.card.digest[:16], files_digest(info.files), info.pulled_at_ms)
+    card, files = info.card, files_digest(info.files)
+    return ModelVersion(card.model_id, card.digest[:16], files, info.pulled_at_ms, lineage=info.lineage)
 
 
 def announced_versions(store: ModelStore, parts: PartStore) -> tuple[ModelVersion, ...]:
     """The versions for this node's card. Blocks."""
     manifests = store.manifests()
     followed = {each.info.card.model_id for each in manifests if each.provenance.follows}
+    renamed = {each.info.card.model_id for each in manifests if each.keeps_name}
     stored = [
         *(part.info for part in parts.all() if part.layers() or part.of_ranks()),
         *(manifest.info for manifest in manifests),
     ]
     newest = {info.card.model_id: info for info in sorted(stored, key=lambda info: info.pulled_at_ms)}
     versions = (version_of(info) for _, info in sorted(newest.items()) if info.pulled_at_ms)
-    return tuple(replace(each, is_followed=each.model_id in followed) for each in versions)[:_VERSIONS_ON_CARD]
+    marked = (replace(it, is_followed=it.model_id in followed, keeps_name=it.model_id in renamed) for it in versions)
+    return tuple(marked)[:_VERSIONS_ON_CARD]
 
 
 def observe_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
@@ -44,8 +51,10 @@ def observe_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
 
 
 def versions_in(nodes: Iterable[NodeCard], model_id: ModelId) -> dict[NodeId, ModelVersion]:
-    """The version of each node that announces one, the newest first."""
-    found = [(node.node_id, each) for node in nodes for each in node.versions if each.model_id == model_id]
+    """The version of each node that announces one, the newest first. Namesakes that lose the id are left out."""
+    found = [(node.node_id, each) for node, each in _announced(nodes) if each.model_id == model_id]
+    if keeper := _keeper(each for _, each in found):
+        found = [(node, each) for node, each in found if not are_namesakes(each, keeper)]
     return dict(sorted(found, key=lambda pair: (-pair[1].pulled_at_ms, pair[1].files)))
 
 
@@ -53,3 +62,60 @@ def is_superseded(nodes: Iterable[NodeCard], model_id: ModelId, digest: str) -> 
     """Whether the newest version on `nodes` has other weights than `digest`."""
     newest = next(iter(versions_in(nodes, model_id).values()), None)
     return newest is not None and not digest.startswith(newest.digest)
+
+
+def lineage_in(nodes: Iterable[NodeCard], model_id: ModelId) -> str:
+    """The lineage of the model that keeps this id. Empty if no node announces one."""
+    return keeper.lineage if (keeper := _keeper(versions_in(nodes, model_id).values())) else ""
+
+
+def displaced_versions(
+    nodes: Sequence[NodeCard], node_id: NodeId, deletions: Mapping[ModelId, int]
+) -> list[ModelVersion]:
+    """The whole models of a node that lose their ids to namesakes. Parts that await their deletion displace nothing."""
+    by_id: dict[ModelId, list[ModelVersion]] = {}
+    own: list[ModelVersion] = []
+    for node, each in _announced(nodes):
+        if each.pulled_at_ms > deletions.get(each.model_id, 0) or _is_whole(node, each):
+            by_id.setdefault(each.model_id, []).append(each)
+        if node.node_id == node_id and _is_whole(node, each):
+            own.append(each)
+    return [each for each in own if (keeper := _keeper(by_id[each.model_id])) and are_namesakes(each, keeper)]
+
+
+def namesake_records(nodes: Sequence[NodeCard], node_id: NodeId, found: Mapping[ModelId, ModelId]) -> list[ModelRecord]:
+    """What ids mean on a node: each lost one its own model, and a distinct one the model that has kept the id.
+
+    `found` has the distinct ids of models that only another program holds there.
+    """
+    renamed = [(node.node_id, each.model_id) for node in nodes for each in node.versions if each.keeps_name]
+    meanings = {**found, **{shared_id(model_id): model_id for node, model_id in renamed if node == node_id}}
+    for shared in {*found, *(ModelId(shared_id(model_id)) for _, model_id in renamed)}:
+        if lineage := lineage_in(nodes, shared):
+            meanings[distinct_id(shared, lineage)] = shared
+    taken = {model_id for _, model_id in renamed}  # another node may still have a copy under the shared id
+    return [ModelRecord(NAMESAKE, key, model_id) for key, model_id in meanings.items() if key and key not in taken]
+
+
+def _keeper(versions: Iterable[ModelVersion]) -> ModelVersion | None:
+    """The newest version of the lineage that keeps the id."""
+    known = [each for each in versions if each.lineage]
+    first = min(known, key=lambda each: (each.lineage != PUBLIC, each.pulled_at_ms, each.lineage), default=None)
+    return first and max((each for each in known if each.lineage == first.lineage), key=lambda each: each.pulled_at_ms)
+
+
+def _announced(nodes: Iterable[NodeCard]) -> list[tuple[NodeCard, ModelVersion]]:
+    """All versions, without the parts that a renamed model has left behind under its old id."""
+    found = [(node, each) for node in nodes for each in node.versions]
+    moved = {(shared_id(each.model_id), each.lineage) for _, each in found if each.keeps_name}
+    return [(node, it) for node, it in found if (it.model_id, it.lineage) not in moved or _is_whole(node, it)]
+
+
+def _is_whole(node: NodeCard, version: ModelVersion) -> bool:
+    return any(each.model_id == version.model_id and each.digest.startswith(version.digest) for each in node.models)
+
+
+def are_namesakes(one: ModelVersion, keeper: ModelVersion) -> bool:
+    """Whether they are different models. Of the hub's, only the weights count: other programs skip some text files."""
+    is_equal = one.digest == keeper.digest if keeper.lineage == PUBLIC else one.files == keeper.files
+    return bool(keeper.lineage) and one.lineage not in ("", keeper.lineage) and not is_equal

@@ -138,6 +138,10 @@ class HeldPart:
         return self.has_rank(rank, ranks) and any(first <= start and end <= last for first, last in self.layers)
 
 
+Lineage = Annotated[str, sized(0, 6)]
+"""Identifies a model's source (`models.lineage`). Empty: unknown, as in earlier releases."""
+
+
 @dataclass(frozen=True, slots=True)
 class ModelVersion:
     """The newest version of a model of which the node stores all files or some."""
@@ -150,6 +154,9 @@ class ModelVersion:
     pulled_at_ms: Annotated[int, between(0, 2**53)]
     is_followed: bool = False
     """Whether the node's copy follows another program's store."""
+    lineage: Lineage = ""
+    keeps_name: bool = False
+    """Whether the node knows the model by the id that it has lost to a namesake."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Refusal
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.cache_rules import CacheRules
-from meshinfer.topology.card import Count, Epoch, NodeCard
+from meshinfer.topology.card import Count, Epoch, Lineage, NodeCard
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import ChannelRole
@@ -373,6 +373,7 @@ class ModelInfo:
     """When a pull last found these files at their source, in Unix time. Of two versions, the mesh uses the later one."""
     repository: Annotated[str, sized(0, 200)] = field(default="", compare=False)
     """The hub repository that the model was pulled from, so that a node that copied it can look for a newer revision."""
+    lineage: Lineage = field(default="", compare=False)
 
 
 KEEP_LOADED = "keep-loaded/1"

@@ -2,11 +2,12 @@
 
     kind       key          meaning
     ─────────  ───────────  ───────────────────────────────────────────────────────────────────────
-    own        a name       made by `create` or `cp`: `settings` on the weights `model_id`
+    own        a name       made by `create` or `cp`: `settings` on the weights `model_id`, of lineage `label`
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but own models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
     client-key a SHA-256    the key with this hash belongs to the client `label` (`api.client_keys`)
+    namesake   a model id   on this node it means `model_id`; derived from the cards, and never stored
 
 Of two records with the same kind and key, the later one wins. A record without `model_id` and `label` is a tombstone.
 """
@@ -25,6 +26,7 @@ from meshinfer.base.wire_ids import OptionalModelId
 RECORDS = "model-records/1"
 OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
 CLIENT_KEY = "client-key"
+NAMESAKE = "namesake"
 MAX_LABEL_CHARACTERS = 64
 
 MAX_RECORD_JSON_BYTES = 240 * 1024
@@ -69,7 +71,7 @@ class ModelRecord:
     @property
     def slot(self) -> tuple[str, str]:
         """Names are compared without case, as in Ollama."""
-        return self.kind, self.key.casefold() if self.kind in {OWN, PULLED} else self.key
+        return self.kind, self.key.casefold() if self.kind in {OWN, PULLED, NAMESAKE} else self.key
 
     @property
     def digest(self) -> str:

@@ -31,6 +31,7 @@ from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.client_keys import ANONYMOUS, ClientKey, client_key_id, valid_keys
+from meshinfer.api.model_lookup import names_in
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.routing import Endpoints, route
@@ -110,12 +111,16 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
     instances = backend.instances()
     staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
     visible = (one for one in requests.all() if key_id in {"", one.client_key_id})
+    names, models = names_in(backend), {entry.model_id: entry_to_json(entry) for entry in backend.models()}
+    for model_id, model in models.items():
+        if (name := names.name_of_id(model_id)) != model_id:
+            model["name"] = name
     shared: State = {
         "instances": {
             one.instance_id: instance_for_guest(one) if key_id else instance_to_json(one, topology) for one in instances
         },
-        "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
-        "own_models": _own_models(ModelNames((), backend.registry.records)),
+        "models": {**models},
+        "own_models": _own_models(names),
         "requests": {one.request_id: one.to_json(clock_offset) for one in visible},
     }
     if key_id:

@@ -50,7 +50,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
-from meshinfer.api.model_lookup import known_model
+from meshinfer.api.model_lookup import model_with_id
 from meshinfer.api.models import entry_to_json, facts_in_time
 from meshinfer.api.request_fields import ModelName, node_named, without_nulls
 from meshinfer.api.response import json_made_in_thread
@@ -342,7 +342,7 @@ class ControlApi(Endpoints):
     @route("DELETE", "/loads/{model_id:path}", answer=ForgottenLoad)
     async def _forget(self, request: Request) -> Response:
         """Do not load a model again after a restart of this node, and forget the options of its load."""
-        meant = await known_model(self._backend, name := request.path_params["model_id"])
+        meant = await model_with_id(self._backend, name := request.path_params["model_id"])
         model_id = meant.model_id if meant else ModelId(name)
         return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
 
@@ -604,7 +604,7 @@ def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list
 
 async def _parse_model(backend: Backend, text: str, param: str) -> ModelId:
     with as_parameter(param):
-        meant = await known_model(backend, text)
+        meant = await model_with_id(backend, text)
         return meant.model_id if meant else parse_model_name(text)
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, NotRequired
 
 import trio
@@ -33,7 +33,7 @@ from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, NotFound
-from meshinfer.api.model_lookup import known_model, name_keeper, names_in, taken
+from meshinfer.api.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.request_fields import node_named
 from meshinfer.api.response import ProgressLines
@@ -101,7 +101,7 @@ class PullingApi(Endpoints):
     async def _pull(self, request: Request) -> Any:
         """Pull a model to this node, from another node or the hub; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
-        name = model_name(body.get("model"))
+        name = names_in(self._backend).name_of_id(model_name(body.get("model")))
         background, spread = _flag(body, "background"), _flag(body, "spread")
         chosen = await form_to_pull(self._backend, self._settings, name)
         model_id = chosen.model_id if chosen else model_to_pull(self._backend, name)
@@ -133,7 +133,8 @@ class PullingApi(Endpoints):
         """The models that Ollama, LM Studio and the hub's cache hold on this node, and that the mesh does not have."""
         del request
         found = await trio.to_thread.run_sync(not_stored, ModelStore(self._settings.models_path))
-        held = {entry.model_id for entry in self._backend.models()}
+        held, names = {entry.model_id for entry in self._backend.models()}, names_in(self._backend)
+        found = [replace(each, model_id=names.id_here(each.model_id)) for each in found]
         fields = _FoundModel.__annotations__
         return JSONResponse(
             {"found": [{name: getattr(each, name) for name in fields} for each in found if each.model_id not in held]}
@@ -164,7 +165,7 @@ class PullingApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others. The response lists what remains."""
         name = request.path_params["model"]
-        meant = await known_model(self._backend, name) or MeantModel(parse_model_name(name))
+        meant = await model_with_id(self._backend, name) or MeantModel(parse_model_name(name))
         return JSONResponse(await delete_named(self._backend, meant))
 
 
@@ -344,7 +345,7 @@ class FetchingApi(Endpoints):
     async def _fetch(self, request: Request) -> ProgressLines:
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
-        meant = await known_model(self._backend, name)
+        meant = await model_with_id(self._backend, name)
         model_id = (await taken(self._backend, meant)).model_id if meant else parse_model_name(name)
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}

@@ -39,6 +39,8 @@ def template_messages(
     last_user = max((index for index, message in enumerate(messages) if message.get("role") == "user"), default=-1)
     for index, message in enumerate(messages):
         path, role = f"messages.{index}", message.get("role")
+        if role == "system" and message.get("content") is None and message.get("output_config"):
+            continue
         content = list(blocks_of(message.get("content"), f"{path}.content"))
         if role == "user":
             out += _user(content)

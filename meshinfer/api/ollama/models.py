@@ -140,7 +140,7 @@ class OllamaModelsApi(Endpoints):
         settings = meant.settings.over(await trio.to_thread.run_sync(stored_settings, directory))
         return JSONResponse(
             {
-                **_settings_fields(model_id, settings, context),
+                **_settings_fields(ModelId(names.name_of_id(model_id)), settings, context),
                 "template": template,
                 "details": _details(meant, card),
                 "model_info": model_info(card, context)

@@ -33,6 +33,7 @@ from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.modelfile import UNUSED_PARAMETERS, Modelfile, parse_modelfile
 from meshinfer.models.sources.choice import is_path
+from meshinfer.models.versions import lineage_in
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
 
@@ -143,8 +144,8 @@ class OwnModelsApi(Endpoints):
             (each for each in names.held if each.casefold() == name.casefold() and each != model_id), None
         ):
             raise Refused(f"{other} is the id of other weights", do=f"choose another name, or delete {other} first")
-        before = names.exact(name)
-        await self._backend.registry.put([ModelRecord(OWN, name, model_id, settings=settings)])
+        before, lineage = names.exact(name), lineage_in(self._backend.topology().nodes, model_id)
+        await self._backend.registry.put([ModelRecord(OWN, name, model_id, settings=settings, label=lineage)])
         if before and names.is_unlisted(before.model_id) and not names_in(self._backend).own_models(before.model_id):
             with suppress(MeshinferError):  # weights that are in use stay, and are listed again
                 await delete_named(self._backend, MeantModel(before.model_id))

@@ -1,6 +1,7 @@
 // One answer of a model: the request, its stream, and what the page shows of it.
 
 import { ApiError, events, send } from "./api.js";
+import { liveState } from "./live.js";
 import { currentRoute, finalRoute, lostFrom, rerouted } from "./route.js";
 
 /** What the comments of a stream mean (wire/requests.py, `Waiting`). */
@@ -31,10 +32,11 @@ export async function ask(body, signal, update) {
   let finish = null;
   let names = null; // of the nodes that computed it
 
+  const model = liveState().models[body.model]?.name ?? body.model; // the id may mean a namesake on this node
   const response = await send(
     "POST",
     "v1/chat/completions",
-    { ...body, truncation: "auto", stream: true, stream_options: { include_usage: true } },
+    { ...body, model, truncation: "auto", stream: true, stream_options: { include_usage: true } },
     signal,
   );
   let complete = false;

@@ -16,6 +16,7 @@ from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.filenames import TOKENIZER, is_gguf_weights, is_stored_weights, is_text_file, stored_name
 from meshinfer.models.formats.own_code import is_code
 from meshinfer.models.formats.runnable import named_files
+from meshinfer.models.lineage import PUBLIC
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import read_description, write_description
 from meshinfer.models.pieces import PieceIndex, divide, with_checksums
@@ -99,7 +100,7 @@ def _begin(
             if not is_stored_weights(path.name)
         ]
         stored = tuple(sorted((*weights, *texts), key=lambda file: file.name))
-        info = ModelInfo(card, stored, pulled_at_ms, source[:200])
+        info = ModelInfo(card, stored, pulled_at_ms, source[:200], PUBLIC)
         index = PieceIndex(  # in the same order as that of a complete model
             tuple(
                 divide(headers, file, uses)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -30,6 +30,7 @@ from meshinfer.models.formats.gguf import gguf_models_in, gguf_parts, is_gguf, n
 from meshinfer.models.formats.gguf_architectures import llama_refusal
 from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.runnable import check_config, check_names, named_files
+from meshinfer.models.lineage import distinct_id, lineage_at
 from meshinfer.models.ollama_names import LATEST, id_part, ollama_id
 from meshinfer.models.sources.quantisations import chosen_files, is_model, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import ModelStore
@@ -53,6 +54,11 @@ class FoundModel:
     """Why it cannot run here, if that is known without reading its weights."""
     extra: str = ""
     """The extra that it needs. Only `not_stored` reads a GGUF file's header for this."""
+
+    @property
+    def distinct_id(self) -> ModelId:
+        """The id that it gets if a different model of the mesh has `model_id`."""
+        return distinct_id(self.model_id, lineage_at(str(self.path), self.model_id))
 
     @property
     def is_hub_snapshot(self) -> bool:
@@ -104,12 +110,20 @@ def find_model(name: str) -> FoundModel | None:
         for model in models:
             if text.casefold() in (model.name.casefold(), model.model_id.casefold()):
                 return model
+    if namesake := next((each for each in models if each.distinct_id == name), None):
+        return replace(namesake, model_id=namesake.distinct_id)
     with suppress(MeshinferError):
         return _best_of(*split_tag(parse_model_name(name)), models)
     for form in forms_named(name)[1:]:  # an alias also means its GGUF form
         with suppress(MeshinferError):
             return _best_of(*split_tag(form.model_id), models)
     return None
+
+
+def ollama_namesakes(model_ids: Collection[ModelId]) -> list[tuple[FoundModel, Path]]:
+    """Ollama's usable models with these ids, each with the file of its weights. Blocks."""
+    found = (each for each in _of_ollama() if each.model_id in model_ids and not each.problem)
+    return [(each, blob) for each in found if (read := read_ollama_manifest(each.path)) for blob in read.blobs("model")]
 
 
 def _best_of(repository: str, tag: str, models: Iterable[FoundModel]) -> FoundModel:

@@ -14,7 +14,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.formats.extras import LLAMA, VLM
 from meshinfer.models.manifest import files_digest, has_gguf, has_projector
-from meshinfer.models.versions import versions_in
+from meshinfer.models.versions import are_namesakes, version_of, versions_in
 from meshinfer.topology.card import ModelVersion
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -102,6 +102,8 @@ class ModelCards:
         """
         local, versions = self._local(model_id), self._versions(model_id)
         newest = next(iter(versions.values()), None)
+        if local and newest and are_namesakes(version_of(local), newest):  # it is about to be renamed
+            local = None
         if local and (
             not newest or local.pulled_at_ms >= newest.pulled_at_ms or files_digest(local.files) == newest.files
         ):

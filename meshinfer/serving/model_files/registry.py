@@ -46,6 +46,8 @@ class ModelRegistry:
         self._by_slot = {each.slot: each for each in records}
         self.last_used: dict[ModelId, str] = {}
         """The name in this node's latest request for each model. It is neither stored nor replicated."""
+        self.found_namesakes: Mapping[ModelId, ModelId] = {}
+        """See `versions.namesake_records`. It is neither stored nor replicated."""
 
     @property
     def records(self) -> tuple[ModelRecord, ...]:

@@ -1,0 +1,57 @@
+"""Tells versions of one model from different models with one id.
+
+A *lineage* identifies a source: a repository of the hub, or a path on one machine. Updates and copies inherit it. Models
+with one id and different lineages are *namesakes*. One keeps the id (`versions`), and each other gets its `distinct_id`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.models.sources.quantisations import split_tag
+from meshinfer.system.file_names import is_absolute
+
+PUBLIC = "public"
+"""The lineage of a model whose id is its name on the hub or in the catalogue."""
+
+_IN_HUB_CACHE = re.compile(r"models--([^/\\]+)[/\\]snapshots[/\\]")
+_DISTINCT = re.compile(r"(.+)-[0-9a-f]{6}")
+_STEM_CHARACTERS = 89
+"""The last part of an id has at most 96."""
+
+
+def lineage_at(origin: str, model_id: ModelId) -> str:
+    """The lineage of a model that this machine pulls from `origin`. Empty if that is not known."""
+    if cached := _IN_HUB_CACHE.search(origin):
+        origin = cached[1].replace("--", "/")
+    if is_absolute(origin):
+        return digest_hex(_machine(), os.fsencode(origin), length_bytes=3)
+    if split_tag(origin)[0].casefold() == split_tag(model_id)[0].casefold():
+        return PUBLIC
+    return origin and digest_hex(origin.casefold().encode(), length_bytes=3)
+
+
+def distinct_id(model_id: str, lineage: str) -> ModelId:
+    """An id that no namesake has. Every node computes the same."""
+    owner, slash, name = model_id.rpartition("/")
+    return ModelId(f"{owner}{slash}{name[:_STEM_CHARACTERS].rstrip('-')}-{lineage}")
+
+
+def shared_id(model_id: str) -> str:
+    """The id from which `distinct_id` would make this one. Empty if there is none."""
+    return found[1] if (found := _DISTINCT.fullmatch(model_id)) else ""
+
+
+@cache
+def _machine() -> bytes:
+    """Two laptops may have the same host name and the same paths, so the inode of the user's directory counts too."""
+    inode = 0
+    with suppress(OSError, RuntimeError):
+        inode = Path.home().stat().st_ino
+    return os.fsencode(f"{socket.gethostname()} {inode}")
