@@ -18,6 +18,9 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from tokenizers import Tokenizer, pre_tokenizers
 
+from meshinfer.cli.pulling import get_model
+from meshinfer.cli.repl import Conversation
+from meshinfer.cli.streaming import Dials
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import end
@@ -174,6 +177,16 @@ def test_three_protocols_get_the_reasoning(mesh: LocalMesh, tmp_path: Path) -> N
     assert anthropic["content"][0]["thinking"] == ollama["message"]["thinking"] == thought
 
 
+def test_a_split_model_answers_after_its_thinking_budget(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "budgeted", "qwen3_5", chat_template=THINKING_TEMPLATE))
+    split(mesh, model)
+    asked = {"model": model, "messages": [question(200)], "max_tokens": 60, "logit_bias": {"65": 100}}
+    config = {"format": {"type": "json_schema", "schema": {"const": "done"}}}
+    thinking = {"type": "enabled", "budget_tokens": 20}
+    thought, text = post(mesh, "/v1/messages", **asked, thinking=thinking, output_config=config)["content"]
+    assert (thought["thinking"], json.loads(text["text"])) == ("b" * 20, "done")
+
+
 def test_three_protocols_get_structured_output_with_an_8_bit_cache(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add(mesh, language_model(tmp_path / "structured"))
     assert split(mesh, model, kv_cache="q8")["kv_cache"] == "q8"
@@ -286,3 +299,35 @@ def test_own_models_share_weights_and_are_known_on_both_nodes(mesh: LocalMesh, t
         assert "clerk:latest" not in {each.model for each in alpha.list().models}
         with pytest.raises(ollama.ResponseError, match="404"):
             alpha.show("clerk")
+
+
+def test_a_chat_is_saved_as_a_model_for_both_nodes(mesh: LocalMesh, tmp_path: Path) -> None:
+    model, said = add(mesh, language_model(tmp_path / "talking")), [question(4), {"role": "assistant", "content": "5"}]
+    talk = Conversation(Dials(mesh.url("alpha"), "", model, 2, None, None), said, tmp_path)
+    for line in ("/set system Be brief.", "/set parameter repeat_penalty 1.5", "/set think low", "/save me/brief"):
+        talk.handle(line)
+    shown = post(mesh, "/api/show", model="me/brief")
+    assert (shown["system"], shown["messages"]) == ("Be brief.", said)
+    parameters = get(mesh.url("beta"), "/v1/models/me/brief")["meshinfer"]["parameters"]
+    assert parameters == {"num_predict": 2, "repeat_penalty": 1.5, "think": "low"}
+
+    for line in ("/model me/brief", "/save me/brief", "/save me/brief"):
+        talk.handle(line)
+    assert post(mesh, "/api/show", model="me/brief")["messages"] == said * 2
+
+
+def test_two_models_with_one_name_both_stay_reachable(mesh: LocalMesh, tmp_path: Path) -> None:
+    def templates(node: str) -> dict[str, str]:
+        with ollama.Client(mesh.url(node)) as client:
+            names = [str(each.model) for each in client.list().models if str(each.model).startswith("twin")]
+            return {name if name == "twin:latest" else "other": str(client.show(name).template) for name in names}
+
+    add(mesh, language_model(tmp_path / "a" / "twin", chat_template="1"))
+    source = language_model(tmp_path / "b" / "twin", "qwen3")
+    for template in ("22", "333"):  # the second pull is an update
+        (source / "chat_template.jinja").write_text(template)
+        renamed = get_model(str(source), mesh.directory / "beta", "").card.model_id
+        assert renamed.startswith("twin-")
+        assert templates("beta") == {"twin:latest": template, "other": "1"}
+    wait_until(lambda: templates("alpha") == {"twin:latest": "1", "other": "333"}, SETTLE_SECONDS, "alpha lists both")
+    assert chat(mesh, "twin", question(1))["usage"]["prompt_tokens"] == 3

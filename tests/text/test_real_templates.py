@@ -16,7 +16,10 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
+from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.thinking_budget import budget_of
 from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.conversation import Message, for_template, with_json_arguments
 from meshinfer.text.grammar.compiler import grammar_of
@@ -268,3 +271,27 @@ def test_grammars_allow_turns(case: str):
             assert matcher.is_accepting() or any(matcher.validate_tokens([stop]) for stop in model.stop_token_ids)
 
     _check_all(f"allow {case}", check)
+
+
+def test_text_follows_a_thinking_budget():
+    closed: list[str] = []
+
+    def check(family: Family) -> None:
+        model, prompt_ids = family.model, family.prompt_ids[True]
+        budget = budget_of(GenerationInput(ModelId("any"), thinking_budget=1), model)
+        head, thought, _ = family.completion("Hello.", (), thinks=True).partition(THOUGHT)
+        if budget and thought:
+            closed.append(family.name)
+            ids = [
+                *model.encode_text(head + thought, add_special=False),
+                *budget.closing_ids,
+                *model.encode_answer("{}"),
+            ]
+            answer = TextAnswer(model, (), prompt_ids=prompt_ids)
+            deltas = [*(answer.push(Generated(*each)) for each in enumerate(ids)), answer.finish()]
+            assert "".join(each.text for each in deltas) == "{}"
+            grammar = answer_grammar(model, prompt_ids, text=grammar_of("json_object", ""))
+            assert LLMatcher(family.vocabulary, grammar).validate_tokens(ids) == len(ids)
+
+    _check_all("budget", check)
+    assert len(closed) > 30
