@@ -326,7 +326,7 @@ class Conversation:
         post_and_wait(
             dials.url, dials.api_key, "/api/create", wish | {"model": name, "from": dials.model, "stream": False}
         )
-        _say(f"Created the model {name} on every laptop, with {len(wish['messages'])} messages.")
+        _say(f"Created the model {name} on every laptop{', with this conversation' if wish['messages'] else ''}.")
         if has_format or any(not isinstance(each["content"], str) for each in self.messages):
             warn("A model holds neither images nor an output format.")
         if taken and taken == names.exact(dials.model):  # the model now supplies these messages itself

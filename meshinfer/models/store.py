@@ -462,7 +462,8 @@ class ModelStore:
             return known[1]
         manifest = decode_manifest(read_file(path), str(path.parent))
         card = manifest.info.card
-        lineage = manifest.info.lineage or lineage_at(manifest.origin, card.model_id)  # earlier releases stored none
+        origin = card.model_id if manifest.source.startswith("wheel ") else manifest.origin
+        lineage = manifest.info.lineage or lineage_at(origin, card.model_id)  # earlier releases stored none
         if path.parent.name == directory_name(new_id := distinct_id(card.model_id, lineage)):
             card = replace(card, model_id=new_id)  # so `make_distinct` is one atomic step
         manifest = replace(manifest, info=replace(manifest.info, card=card, lineage=lineage))

@@ -103,7 +103,6 @@ async def test_a_failover_changes_no_token(autojump_clock: MockClock, monkeypatc
 
         undisturbed = await tokens(None)
         assert (len(undisturbed), undisturbed[20:22]) == (60, [8, 9])
-        assert (
-            min(step.start for step in steps if step.session_id != steps[0].session_id) == 319
-        )  # nothing is recomputed
+        resumed_at = min(step.start for step in steps if step.session_id != steps[0].session_id)
+        assert resumed_at == 319  # nothing is recomputed
         assert await tokens(lost_at) == undisturbed

@@ -18,7 +18,9 @@ TUNED, A, B = ModelId("tuned"), "aaaaaa", "bbbbbb"
 def holder(number: int, lineage: str, files: str, model_id: str = TUNED, *, is_whole: bool = True) -> NodeCard:
     """Higher numbers have pulled later."""
     version = ModelVersion(ModelId(model_id), files, files, number, lineage=lineage, keeps_name=model_id != TUNED)
-    return replace(node_card(str(number)), versions=(version,), models=(HeldModel(version.model_id, files, 1),) * is_whole)
+    return replace(
+        node_card(str(number)), versions=(version,), models=(HeldModel(version.model_id, files, 1),) * is_whole
+    )
 
 
 def outcome(*nodes: NodeCard, deleted_at_ms: int = 0) -> tuple[str, list[str]]:
