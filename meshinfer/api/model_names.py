@@ -115,7 +115,8 @@ class ModelNames:
             return self._with_id(self.id_here(described))
         if found is None:
             return None
-        found = replace(found, model_id=self.id_here(found.model_id))
+        if (model_id := self.id_here(found.model_id)) != found.model_id:
+            found = replace(found, model_id=model_id)
         return self._with_id(found.model_id) if found.model_id in self.held else MeantModel(found.model_id, None, found)
 
     def id_here(self, model_id: str) -> ModelId:
