@@ -255,7 +255,8 @@ class Generation:
         budget = prompt_budget(usable, window, ask.max_new_tokens) if ask.truncates else None
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
-        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget, images)
+        salt = self.client_key_id if self.stores_cache else None
+        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget, images, salt)
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
             prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)

@@ -13,6 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+from numpy.typing import NDArray
+
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, find_engine, needs_history
@@ -33,12 +36,21 @@ class _Session:
     index: int
     """Index of the next token among the generated ones."""
     needs_history: bool
-    seen: list[int] = field(default_factory=list[int])
+    seen: Sequence[int] = ()
     """All its tokens so far if its penalties need them, else empty."""
     cached_tokens: int | None = None
     """Tokens that were in the caches of all stages before its first step; None until then."""
     head_drafts: tuple[int, ...] = ()
     """What the MTP head has proposed after its latest token."""
+    _history: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
+
+    def see(self, position: int, token_ids: Sequence[int]) -> None:
+        """Replace `seen` from `position` on. It is a view, because converting a list of 128,000 ids takes 5 ms."""
+        end = position + len(token_ids)
+        if end > len(self._history):
+            self._history = np.resize(self._history, 2 * end)
+        self._history[position:end] = token_ids
+        self.seen = self._history[:end].data
 
     @property
     def key(self) -> Key:
@@ -142,7 +154,7 @@ class LastStage:
                 if position > len(row.seen):
                     raise ProtocolError(f"tokens from position {position}", expected=f"from {len(row.seen)} at most")
                 # A recall step has brought all earlier tokens.
-                row.seen[position:] = with_placeholders(ids[:count], row.start.images, position)
+                row.see(position, with_placeholders(ids[:count], row.start.images, position))
         if not control.samples:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:
