@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import starmap
+from types import GenericAlias
 from typing import Any, TypeVar
 
 import msgspec
@@ -116,7 +117,7 @@ def gaps(layers: range, stored: Iterable[range]) -> list[range]:
 @cache
 def _decoder(row_type: Any) -> msgspec.msgpack.Decoder[Any]:
     """`msgspec.convert` analyses its type at each call, which takes longer than a query. 128,000 tokens need a thousand."""
-    return msgspec.msgpack.Decoder(list[row_type], strict=False)
+    return msgspec.msgpack.Decoder(GenericAlias(list, row_type), strict=False)
 
 
 class BlockIndex:

@@ -280,6 +280,17 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     assert response["choices"] == uncached["choices"]
 
 
+def test_nodes_with_different_chunk_settings_prefill_together(mesh: LocalMesh, tmp_path: Path) -> None:
+    model = add(mesh, language_model(tmp_path / "chunked"))
+    end(mesh.agents["beta"].process)
+    mesh.start("beta", "--set", "prefill_chunk_tokens=16")  # later tests do not depend on it
+    mesh.wait_settled()
+    assert split(mesh, model)["chunk_tokens"] == 16
+    (before,) = instances(mesh.url("alpha"))
+    assert chat(mesh, model, question(400))["usage"]["prompt_tokens"] > 400
+    assert [each["epoch"] for each in instances(mesh.url("alpha"))] == [before["epoch"]]
+
+
 def test_own_models_share_weights_and_are_known_on_both_nodes(mesh: LocalMesh, tmp_path: Path) -> None:
     model, hello = add(mesh, language_model(tmp_path / "base")), [question(4)]
     with ollama.Client(mesh.url("beta")) as beta, ollama.Client(mesh.url("alpha")) as alpha:
