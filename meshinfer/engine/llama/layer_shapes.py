@@ -234,7 +234,7 @@ def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -
     if layer in listed(header, "ple.layers"):  # the n-gram embeddings have a dilated convolution
         tokens = max(0, number(header, "ple.conv_kernel") - 1) * number(header, "ple.ngram_size")
         state += tokens * number(header, "hyper_connection.count") * width
-    kind = "delta" if tensors & {"ssm_beta", "ssm_ba"} else "ssm" if groups else "scan"
+    kind = "delta" if tensors & {"ssm_beta", "ssm_beta_alpha", "ssm_ba"} else "ssm" if groups else "scan"
     state_heads = 0 if kind == "scan" else number(header, "ssm.time_step_rank")
     return replace(shape, state=state, recurrence=kind, state_heads=state_heads)
 
