@@ -2,7 +2,7 @@
 
 MLX alone is the default. Another preview replaces it if MLX has no plan, or if measurements show a clear gain. So noise changes
 no engine, and neither does a node whose probe has not run yet, unless it has a discrete GPU that MLX cannot use,
-or MLX without the CPU kernels.
+or MLX without the CPU kernels. Only llama.cpp runs the MTP head of a GGUF file, so there MLX must be clearly faster.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engines import BOTH, free_for
 from meshinfer.planning.measured import gpus_beside_cpu, has_device_speeds, has_speeds
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.mtp import is_head_worth_it
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview
 from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.stage_speeds import layer_runs
@@ -34,7 +35,9 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
         return max(reversed(previews), key=lambda each: _refusal_rank(each.refusals[0].constraint))
     chosen = found[0]
     for each in found[1:]:
-        if is_clearly_better(topology, each.plans[0], chosen.plans[0]):
+        other, default = each.plans[0], chosen.plans[0]
+        gains_head = other.placement.mtp > default.placement.mtp and is_head_worth_it(other, default)
+        if gains_head or is_clearly_better(topology, other, default):
             chosen = each
     best = chosen.plans[0]
     others = {frozenset(each.plans[0].placement.engines): each.plans[0] for each in found}

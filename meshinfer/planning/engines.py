@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import HYBRID_MLX, ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
@@ -35,6 +35,12 @@ def can_read(node: NodeCard, card: ModelCard) -> bool:
     return all(each.digest in stored for each in (card, card.draft) if each and each.engines)
 
 
+def knows_layers(node: NodeCard, card: ModelCard, engine: str) -> bool:
+    """Whether the node's release runs the model and its draft model with this one of their engines."""
+    listed = (own.engine for each in (card, card.draft) if each for own in each.engines)
+    return node.runs_hybrid_gguf or engine != DEFAULT_ENGINE or HYBRID_MLX not in listed
+
+
 def offers(node: NodeCard, engine: str) -> bool:
     """Whether the node takes seats of this engine. Without a list of devices, llama.cpp needs a main pool that is the RAM."""
     return engine in node.engines and (engine != LLAMA_ENGINE or bool(node.devices) or not node.has_discrete_gpu)
@@ -44,7 +50,8 @@ def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engi
     """Those of `engines` with which the node can run the model."""
     if not can_read(node, card) or not card.runs_with(node.extras):
         return ()
-    return tuple(engine for engine in engines_of(card) if engine in engines and offers(node, engine))
+    offered = (engine for engine in engines_of(card) if engine in engines and offers(node, engine))
+    return tuple(engine for engine in offered if knows_layers(node, card, engine))
 
 
 def free_for(node: NodeCard, card: ModelCard, forced: str = "") -> int:
@@ -57,7 +64,8 @@ def free_for(node: NodeCard, card: ModelCard, forced: str = "") -> int:
 def combinations(card: ModelCard, nodes: Iterable[NodeCard], forced: str = "") -> list[Engines]:
     """The sets of engines with which to search for placements, MLX alone first. Empty if no engine runs the model.
 
-    Each set has its own cut points. A search with both engines covers llama.cpp alone, unless that has further cut points.
+    Each set has its own cut points. A search with both engines covers llama.cpp alone, unless that has further cut points
+    or an MTP head.
     """
     able = tuple(engine for engine in engines_of(card) if forced in {"", engine})
     if able != BOTH:
@@ -66,7 +74,7 @@ def combinations(card: ModelCard, nodes: Iterable[NodeCard], forced: str = "") -
         return [MLX_ALONE]
     if not card.mixes_engines:
         return [MLX_ALONE, LLAMA_ALONE]
-    is_covered = cut_points(card, BOTH) == cut_points(card, LLAMA_ALONE)
+    is_covered = cut_points(card, BOTH) == cut_points(card, LLAMA_ALONE) and not card.any_head
     return [MLX_ALONE, BOTH] if is_covered else [MLX_ALONE, LLAMA_ALONE, BOTH]
 
 

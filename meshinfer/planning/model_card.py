@@ -150,6 +150,11 @@ class EngineCard:
     mtp: MtpCard | None = None
     """The head of a GGUF file, which only llama.cpp runs. Earlier releases would give a head in `ModelCard.mtp` to MLX."""
 
+    @property
+    def name(self) -> str:
+        """The engine, as nodes and placements call it."""
+        return "mlx" if self.engine == HYBRID_MLX else self.engine
+
 
 @dataclass(frozen=True, slots=True)
 class ModelCard:
@@ -222,12 +227,12 @@ class ModelCard:
     @property
     def engine_names(self) -> tuple[str, ...]:
         """The names of the engines that run it."""
-        return tuple(each.engine for each in self.engines) or ("mlx",)
+        return tuple(each.name for each in self.engines) or ("mlx",)
 
     def on_engine(self, engine: str) -> EngineCard | None:
         """How `engine` runs it; None if it does not."""
         listed = self.engines or (EngineCard("mlx", self.cut_points),)
-        return next((each for each in listed if each.engine == engine), None)
+        return next((each for each in listed if each.name == engine), None)
 
     @property
     def any_head(self) -> MtpCard | None:
@@ -295,6 +300,8 @@ class ModelCard:
         return STATE_ELEMENT_BYTES * sum(layer.state_elements for layer in self.layers[start:end])
 
 
+HYBRID_MLX = "mlx-hybrid"
+"""MLX in the card of a GGUF file with linear attention. Earlier releases run it only on llama.cpp, and ignore this name."""
 CARD_REVISION = 2
 """Raise it when stored cards lack something, and say in `models.renewal` which of them are described again."""
 STATE_ELEMENT_BYTES = 4

@@ -14,7 +14,7 @@ from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.chunks import expected_chunk_tokens, with_best_chunk
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
-from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, offers
+from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, knows_layers, offers
 from meshinfer.planning.fallbacks import memory_with_encoder, trimmed
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
@@ -142,7 +142,12 @@ def embedder_plan(topology: Topology, card: ModelCard, placement: Placement, mem
 
 def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> list[Refusal]:
     """Why some of `nodes` cannot run the model with any of `engines`."""
-    current = [node for node in nodes if can_read(node, card)]
+
+    def is_current(node: NodeCard) -> bool:
+        known = [knows_layers(node, card, engine) for engine in engines if offers(node, engine)]
+        return can_read(node, card) and (any(known) or not known)
+
+    current = [node for node in nodes if is_current(node)]
     offering = {node.node_id for node in current if any(offers(node, engine) for engine in engines)}
     reasons: list[tuple[str, Callable[[Sequence[NodeCard]], str], list[NodeCard]]] = [
         (
@@ -158,7 +163,7 @@ def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: S
         (
             "engine",
             partial(engine_texts.cannot_read, topology, card),
-            [node for node in nodes if not can_read(node, card)],
+            [node for node in nodes if not is_current(node)],
         ),
     ]
     return [

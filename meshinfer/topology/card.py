@@ -352,6 +352,8 @@ class NodeCard:
     """It runs extra instances of language models, and frees them. False for earlier releases, and if `instances_per_model` is 1."""
     uses_gguf_mtp: bool = field(default=False, kw_only=True)
     """As `uses_mtp`, for the heads of GGUF files. Earlier releases run heads only on MLX."""
+    runs_hybrid_gguf: bool = field(default=False, kw_only=True)
+    """Its MLX engine runs GGUF files with linear attention. Earlier releases need llama.cpp for them."""
     changes_key: bool = field(default=False, kw_only=True)
     """It takes the new mesh key after a removal (`wire.roster`). False for earlier releases, and in an open mesh."""
     salts_cache: bool = field(default=False, kw_only=True)

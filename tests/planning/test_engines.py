@@ -18,7 +18,7 @@ from meshinfer.planning.engines import BOTH, LLAMA_ALONE
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.losses import PlacedModel, losses
 from meshinfer.planning.measured import UNMEASURED_WITHOUT_KERNELS
-from meshinfer.planning.model_card import EngineCard, ModelCard, with_draft
+from meshinfer.planning.model_card import HYBRID_MLX, EngineCard, ModelCard, with_draft
 from meshinfer.planning.offloads import Offloads
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, predict_placement, validate_placement
@@ -98,6 +98,14 @@ def test_a_pipeline_mixes_engines_only_where_the_model_allows_it():
     assert best(replace(MEDIUM, mixes_engines=False), MAC, PC).placement.engines == LLAMA_ALONE
     few_cuts = replace(MEDIUM, engines=(MEDIUM.engines[0], EngineCard("llama", (16, 40))))
     assert best(few_cuts, MAC, PC).placement.seats[1].start in {16, 40}
+
+
+def test_a_node_of_an_earlier_release_runs_a_hybrid_gguf_file_only_on_llama_cpp():
+    card = replace(SMALL, engines=(replace(SMALL.engines[0], engine=HYBRID_MLX), SMALL.engines[1]))
+    on_mlx = best(card, replace(MAC, runs_hybrid_gguf=True)).placement
+    assert (on_mlx.engines, best(card, MAC).placement.engines) == (("mlx",), ("llama",))
+    assert isinstance(validate_placement(on_mlx, mesh(MAC), card, may_fetch=True), Refusal)
+    assert "Update meshinfer" in refusal(card, without_extra(MAC))
 
 
 def test_mlx_stays_unless_measurements_of_both_engines_differ_clearly():

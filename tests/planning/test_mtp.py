@@ -18,7 +18,8 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Seat
-from meshinfer_testing.machine_cards import as_gguf, with_llama
+from meshinfer_testing.machine_cards import as_gguf, gguf_model, with_llama
+from tests.planning.test_engines import preview, with_metal
 
 PLAIN = replace(model_card((20 * MIB,) * 8), embedding=TensorBytes(4 * MIB), tied_embeddings=False)
 HEAD = MtpCard(TensorBytes(20 * MIB), 64)
@@ -145,3 +146,11 @@ def test_a_separate_head_needs_its_model():
     for other in (replace(PLAIN, model_type="other"), replace(PLAIN, hidden_size=8)):
         with pytest.raises(BadInput, match="head of another model"):
             with_draft(other, SEPARATE)
+
+
+@pytest.mark.parametrize(("factor", "engine"), [(0.95, "llama"), (0.5, "mlx")])
+def test_mlx_takes_a_gguf_file_with_a_head_only_if_it_is_clearly_faster(factor: float, engine: str):
+    card = gguf_model(32, 4096, 14_336)
+    card = replace(card, engines=(card.engines[0], replace(card.engines[1], mtp=HEAD)))
+    placement = preview(card, replace(with_metal(factor), uses_mtp=True, uses_gguf_mtp=True)).plans[0].placement
+    assert (placement.engines, placement.mtp) == ((engine,), engine == "llama")
