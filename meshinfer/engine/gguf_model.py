@@ -21,10 +21,10 @@ from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_stored_weights
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_architectures import gguf_pooling, llama_refusal
-from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config, mlx_refusal
+from meshinfer.models.formats.gguf_mlx import BLOCKS, is_hybrid, mlx_config, mlx_refusal
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
-from meshinfer.planning.model_card import EngineCard, ModelCard
+from meshinfer.planning.model_card import HYBRID_MLX, EngineCard, ModelCard
 from meshinfer.text.gguf.files import NEEDS_LLAMA, write_text_files
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.placement import DEFAULT_ENGINE
@@ -48,7 +48,8 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
     needs_llama = bool(mlx_refusal(header) or gguf_pooling(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
     notes = write_text_files(header, directory)
-    write_json(directory / CONFIG, _llama_config(card) if needs_llama else mlx_config(header))
+    # The digest covers the config, so a hybrid keeps that of earlier releases. MLX then takes its settings from the header.
+    write_json(directory / CONFIG, _llama_config(card) if needs_llama or is_hybrid(header) else mlx_config(header))
     weight_bytes = card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED)
     return LLAMA if needs_llama else _tokenizers_extra(directory), weight_bytes, () if card.embedder else notes
 
@@ -60,7 +61,8 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
     has_adapter = ADAPTER in config
     if not digest and (directory / PROJECTOR).exists():  # the KV cache of an image depends on it
         digest = digest_of(directory, (path for path in named_files(directory) if is_stored_weights(path.name)))
-    if BLOCKS not in config or mlx_refusal(header):  # the version that derived the config may have judged otherwise
+    is_for_mlx = not (has_adapter or gguf_pooling(header)) if is_hybrid(header) else BLOCKS in config
+    if not is_for_mlx or mlx_refusal(header):  # the version that derived the config may have judged otherwise
         if has_adapter:
             raise BadInput(
                 f"the base model of {model_id} needs llama.cpp, but only MLX applies adapters",
@@ -69,6 +71,8 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
         return llama.describe(directory, model_id, digest)
     card, uses = find_engine().describe(directory, model_id, digest)
     card = replace(card, extra=_tokenizers_extra(directory), engines=(EngineCard(DEFAULT_ENGINE, card.cut_points),))
+    if is_hybrid(header):
+        card = replace(card, model_type=header.architecture, engines=(EngineCard(HYBRID_MLX, card.cut_points),))
     if has_adapter:
         return card, dict(uses)
     other, its_uses = llama.describe(directory, model_id, card.digest)

@@ -70,7 +70,8 @@ _BY_NAME = {name.casefold(): known for known in ALL_KNOWN for name in (known.ali
 
 def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
     active, gguf = row.get("active_weights", 0), row["gguf"]
-    runs_on_mlx = gguf["architecture"] in ARCHITECTURES
+    # For MLX, a hybrid's other form is better: only that has images, adapters and tensor groups there.
+    runs_on_mlx = gguf["architecture"] in ARCHITECTURES and not ARCHITECTURES[gguf["architecture"]].is_hybrid
     return (
         ModelForm(MLX_FORM, ModelId(row["model_id"]), row["size_bytes"], MLX_ALONE, row.get("extra", ""), active),
         ModelForm(

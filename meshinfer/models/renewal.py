@@ -2,7 +2,8 @@
 
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
 So is one that does not say what its recurrent layers compute, or which layers share a KV cache, or that lacks the MTP
-head or the vision encoder of its files, or that takes Qwen3-Embedding or Qwen3-Reranker for a language model.
+head or the vision encoder of its files, or that takes Qwen3-Embedding or Qwen3-Reranker for a language model,
+or that names only llama.cpp for a GGUF file of Qwen 3.5.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description.
@@ -22,6 +23,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.embedders import embedder_settings, task_by_name
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, mlx_refusal
 from meshinfer.models.formats.gguf_mtp import gguf_head_card
 from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
@@ -53,10 +55,19 @@ def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
         return True
     if _with_gguf_head(store.path(info.card.model_id), info.card) != info.card:
         return True
+    if _lacks_mlx(store.path(info.card.model_id), info.card):
+        return True
     is_misjudged = info.card.embedder is None and task_by_name(info.card.model_type, info.card.model_id)
     if is_misjudged and embedder_settings(store.path(info.card.model_id), info.card.model_id):
         return True
     return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code(info))
+
+
+def _lacks_mlx(directory: Path, card: ModelCard) -> bool:
+    architecture = ARCHITECTURES.get(card.model_type)
+    if card.engine_names != (LLAMA_ENGINE,) or card.embedder or not (architecture and architecture.is_hybrid):
+        return False
+    return not mlx_refusal(read_model_header(stored_gguf(directory), vocabulary=False))
 
 
 def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:

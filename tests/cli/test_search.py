@@ -35,7 +35,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
         "lab/Otter-2-8B-GGUF": (quantised, {"downloads": 70, "gguf": {"architecture": "llama"}}),
         "lab/Otter-3-8B": (weights(4), summary(9000, "otter3")),
         "lab/Otter-3-8B-GGUF": (quantised, {"gguf": {"architecture": "otter3"}}),
-        "lab/Ibis-GGUF": (quantised, {"gguf": {"architecture": "qwen35"}}),
+        "lab/Ibis-GGUF": (quantised, {"gguf": {"architecture": "qwen3next"}}),
         "lab/Otter-pickled": ({"config.json": b"{}", "pytorch_model.bin": b"x"}, summary(1)),
         "lab/Otter-speech": (weights(1), summary(9999, pipeline_tag="text-to-speech")),
         "lab/Heron-MTP": (weights(1), summary(5, "qwen3_5_mtp")),

@@ -27,7 +27,7 @@ from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import PromptOutline, Sampling
 from meshinfer.wire.runner_control import StepsInFlight
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy
-from tests.engine.mlx.gguf.stored_kit import VARIANTS, tiny_stored
+from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, tiny_stored
 from tests.engine.test_conformance import PROMPT, PROMPTS, Model, Pipeline, Subject, sessions
 from tests.pipeline.pipeline_kit import GREEDY, PipelineUnderTest, session
 from tests.pipeline.resume_kit import wanted
@@ -50,7 +50,7 @@ class Mixed:
     """A tiny model whose stages get `engines`, in the order in which they are loaded."""
 
     def __init__(self, name: str, directory: Path, engines: Sequence[str]) -> None:
-        layers, self.upcoming = (6 if name == "gemma3" else 2) * len(engines), list(engines)
+        layers, self.upcoming = (6 if name == "gemma3" else 4 if name in HYBRIDS else 2) * len(engines), list(engines)
         subject = Subject(lambda: find_engine(self.upcoming.pop(0)), Path, llama_greedy)
         self.model = Model(subject, tiny_stored(name, directory, layers=layers), layers)
         self.cuts = legal_cuts(read_header(directory / "model.gguf"))[1 - len(engines) :]

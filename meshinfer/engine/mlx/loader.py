@@ -31,7 +31,7 @@ import mlx.core as mx
 import mlx_lm
 from mlx import nn
 from mlx.utils import tree_flatten
-from mlx_lm.models import llama
+from mlx_lm.models import llama, qwen3_5
 from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
@@ -39,7 +39,8 @@ from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.gguf.gemma2 import WindowedGemma2
 from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without_unused
-from meshinfer.engine.mlx.gguf.weights import rope_arrays, set_weights
+from meshinfer.engine.mlx.gguf.qwen35 import TiledQwen35
+from meshinfer.engine.mlx.gguf.weights import rope_arrays, set_weights, unfused
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.headers import checked_weights, directory_with
 from meshinfer.engine.mlx.idefics import IdeficsArguments, text_weights
@@ -61,7 +62,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
-from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_refusal
+from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_config, mlx_refusal, tensor_parts
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
@@ -194,7 +195,7 @@ def open_model(directory: Path) -> tuple[nn.Module, dict[str, Any]]:
     names = [path.name for path in directory.iterdir()]
     check_code(config, called(directory), names, trusts_code=is_trusted(directory))
     if files := stored_gguf(directory):
-        model = _build_from_gguf(directory, files, config)
+        model, config = _build_from_gguf(directory, files, config)
     else:
         _check_config(directory, config, names)
         weights = checked_weights(directory)
@@ -257,6 +258,8 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     kinds, prefix = config.get(BLOCKS), _PREFIXES.get(str(config.get("model_type")), "")
     if kinds is not None and config.get("model_type") == "gemma2" and "sliding_window_pattern" in config:
         model_class = partial(WindowedGemma2, window_tokens=config["sliding_window"])
+    if kinds is not None and config.get("model_type") in ("qwen3_5", "qwen3_5_moe"):
+        model_class, arguments_class = TiledQwen35, qwen3_5.TextModelArgs
     if kinds is None and not prefix and not is_idefics and config.get("model_type") not in FAMILIES:
         return model_class, arguments_class
 
@@ -283,16 +286,20 @@ def _build(directory: Path, weights: Collection[str]) -> tuple[nn.Module, dict[s
         return _load(directory, chosen, strict=True)
 
 
-def _build_from_gguf(directory: Path, files: Sequence[Path], config: dict[str, Any]) -> nn.Module:
+def _build_from_gguf(
+    directory: Path, files: Sequence[Path], config: dict[str, Any]
+) -> tuple[nn.Module, dict[str, Any]]:
     header = read_model_header(files, vocabulary=False)
     architecture = architecture_of(header.metadata)
     if (refusal := mlx_refusal(header)) or architecture is None:
         raise BadInput(refusal, do="load it with `--engine llama`")
+    if architecture.is_hybrid:  # see `gguf_model.derive_files`
+        config = config | mlx_config(header)
     with reporting_misfits(directory, ()):
         build, arguments_class = model_classes(config)
         model = build(arguments_class.from_dict(config))
-        set_weights(model, architecture, gguf_tensors(header))
-    return model
+        set_weights(model, architecture, unfused(model, architecture, gguf_tensors(header), tensor_parts(header)))
+    return model, config
 
 
 @contextmanager

@@ -53,6 +53,29 @@ _EXPERTS = "ffn_gate_inp ffn_gate_exps ffn_up_exps ffn_down_exps"
 _SPARSE = _ATTENTION | _weights(f"ffn_norm {_EXPERTS}")
 _GEMMA = _DENSE | _weights("post_attention_norm post_ffw_norm")
 _ATTENTION_BIASES = _weights("attn_q attn_k attn_v attn_output", "bias")
+_FULL_ATTENTION = _weights("attn_q attn_k attn_v attn_output") | _QK_NORMS
+_DELTA_NET = _weights("attn_qkv attn_gate ssm_alpha ssm_beta ssm_conv1d ssm_norm ssm_out") | {"ssm_a", "ssm_dt.bias"}
+_HYBRID = _FULL_ATTENTION | _weights("attn_norm post_attention_norm")
+_HYBRID_NAMES: Names = (
+    (r"blk\.(\d+)\.post_attention_norm\.(.+)", rf"{_LAYER}post_attention_layernorm.\2"),
+    (r"blk\.(\d+)\.attn_qkv\.(.+)", rf"{_LAYER}linear_attn.in_proj_qkv.\2"),
+    (r"blk\.(\d+)\.attn_gate\.(.+)", rf"{_LAYER}linear_attn.in_proj_z.\2"),
+    (r"blk\.(\d+)\.ssm_alpha\.(.+)", rf"{_LAYER}linear_attn.in_proj_a.\2"),
+    (r"blk\.(\d+)\.ssm_beta\.(.+)", rf"{_LAYER}linear_attn.in_proj_b.\2"),
+    (r"blk\.(\d+)\.ssm_(conv1d|norm)\.(.+)", rf"{_LAYER}linear_attn.\2.\3"),
+    (r"blk\.(\d+)\.ssm_out\.(.+)", rf"{_LAYER}linear_attn.out_proj.\2"),
+    (r"blk\.(\d+)\.ssm_a", rf"{_LAYER}linear_attn.A_log"),
+    (r"blk\.(\d+)\.ssm_dt\.bias", rf"{_LAYER}linear_attn.dt_bias"),
+    (r"blk\.(\d+)\.ffn_gate_inp_shexp\.(.+)", rf"{_LAYER}mlp.shared_expert_gate.\2"),
+    (r"blk\.(\d+)\.ffn_(gate|up|down)_shexp\.(.+)", rf"{_LAYER}mlp.shared_expert.\2_proj.\3"),
+)
+_FUSED = {
+    "attn_qkv": ("attn_q", "attn_k", "attn_v"),
+    "attn_qkv_gate": ("attn_qkv", "attn_gate"),
+    "ssm_beta_alpha": ("ssm_beta", "ssm_alpha"),
+    "ffn_gate_up_exps": ("ffn_gate_exps", "ffn_up_exps"),
+}
+"""Matrices in which llama.cpp's converter may join the rows of several others."""
 
 
 def _experts(block: str) -> Names:
@@ -84,6 +107,8 @@ class Architecture:
     """Ways to stretch the rotary embedding that mlx-lm has for this architecture, too."""
     layer_tensors: frozenset[str] = _DENSE
     """What each layer has, by GGUF's names."""
+    is_hybrid: bool = False
+    """Most layers have a gated delta rule instead of attention. Earlier releases run such files only on llama.cpp."""
 
     def is_shifted(self, gguf_name: str) -> bool:
         """Whether mlx-lm adds 1 to this tensor."""
@@ -129,6 +154,37 @@ def _qwen3_moe(metadata: Metadata) -> dict[str, Any]:
         "mlp_only_layers": [],
         "norm_topk_prob": True,
     }
+
+
+def _qwen35(metadata: Metadata) -> dict[str, Any]:
+    kind = metadata["general.architecture"]
+    width = integer(metadata, f"{kind}.attention.key_length")
+    return {
+        "full_attention_interval": _attention_interval(metadata),
+        "linear_num_key_heads": integer(metadata, f"{kind}.ssm.group_count"),
+        "linear_num_value_heads": integer(metadata, f"{kind}.ssm.time_step_rank"),
+        "linear_key_head_dim": integer(metadata, f"{kind}.ssm.state_size"),
+        "linear_value_head_dim": integer(metadata, f"{kind}.ssm.state_size"),
+        "linear_conv_kernel_dim": integer(metadata, f"{kind}.ssm.conv_kernel"),
+        "partial_rotary_factor": integer(metadata, f"{kind}.rope.dimension_count", width) / width,
+        "rope_parameters": None,  # mlx-lm's default would replace the other rotary settings
+    }
+
+
+def _qwen35_moe(metadata: Metadata) -> dict[str, Any]:
+    shared = integer(metadata, "qwen35moe.expert_shared_feed_forward_length")
+    return _qwen35(metadata) | {
+        "num_experts": integer(metadata, "qwen35moe.expert_count"),
+        "num_experts_per_tok": integer(metadata, "qwen35moe.expert_used_count"),
+        "moe_intermediate_size": integer(metadata, "qwen35moe.expert_feed_forward_length"),
+        "shared_expert_intermediate_size": shared,
+        "intermediate_size": shared,
+        "num_shared_experts": 1,
+    }
+
+
+def _attention_interval(metadata: Metadata) -> int:
+    return integer(metadata, f"{metadata['general.architecture']}.full_attention_interval", 4)
 
 
 def _gemma(metadata: Metadata, kind: str, largest: int) -> dict[str, Any]:
@@ -189,6 +245,22 @@ ARCHITECTURES = {
     "qwen3moe": Architecture(
         "qwen3_moe", "Qwen3MoeForCausalLM", _experts("mlp"), _qwen3_moe, layer_tensors=_SPARSE | _QK_NORMS
     ),
+    "qwen35": Architecture(
+        "qwen3_5",
+        "Qwen3_5ForCausalLM",
+        _HYBRID_NAMES,
+        _qwen35,
+        layer_tensors=_HYBRID | _weights("ffn_gate ffn_up ffn_down"),
+        is_hybrid=True,
+    ),
+    "qwen35moe": Architecture(
+        "qwen3_5_moe",
+        "Qwen3_5MoeForCausalLM",
+        (*_HYBRID_NAMES, *_experts("mlp")),
+        _qwen35_moe,
+        layer_tensors=_HYBRID | _weights(f"{_EXPERTS} ffn_gate_inp_shexp ffn_gate_shexp ffn_up_shexp ffn_down_shexp"),
+        is_hybrid=True,
+    ),
     "gemma2": Architecture(
         "gemma2", "Gemma2ForCausalLM", _FOUR_NORMS, _gemma2, has_shifted_norms=True, layer_tensors=_GEMMA
     ),
@@ -236,7 +308,9 @@ _MIXTRAL = Architecture(
     lambda metadata: _mixtral(metadata) | _TRADITIONAL,
     layer_tensors=_SPARSE,
 )
-MIXING = frozenset({"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen3moe"})
+MIXING = frozenset(
+    {"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen35", "qwen35moe", "qwen3moe"}
+)
 """Architectures for which a test has shown that MLX and llama.cpp continue each other's hidden states at every cut."""
 _WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gpt-oss": 2}
 """The last layer of each period attends to the whole context."""
@@ -248,6 +322,36 @@ def architecture_of(metadata: Metadata) -> Architecture | None:
     if name == "llama" and metadata.get("llama.expert_count"):
         return _MIXTRAL
     return ARCHITECTURES.get(name) if isinstance(name, str) else None
+
+
+def is_hybrid(header: GgufHeader) -> bool:
+    """See `Architecture.is_hybrid`."""
+    return (architecture := architecture_of(header.metadata)) is not None and architecture.is_hybrid
+
+
+def tensor_parts(header: GgufHeader) -> dict[str, tuple[str, ...]]:
+    """The tensors that MLX reads, each with GGUF's names of those whose rows it has. Only llama.cpp reads an MTP head."""
+    if not is_hybrid(header):
+        return {name: (name,) for name in header.shapes}
+    parts: dict[str, tuple[str, ...]] = {}
+    for name in header.shapes:
+        found = re.match(r"blk\.(\d{1,9})\.(\w+)", name)
+        if found is None:
+            parts[name] = (name,)
+        elif (layer := int(found[1])) < _layer_count(header):
+            is_fused = found[2] in _FUSED and not (found[2] == "attn_qkv" and _is_recurrent(header, layer))
+            parts[name] = tuple(name.replace(found[2], part) for part in _FUSED[found[2]]) if is_fused else (name,)
+    return parts
+
+
+def _layer_count(header: GgufHeader) -> int:
+    kind, has_head = header.architecture, is_hybrid(header) and header.get("nextn_predict_layers")
+    heads = integer(header.metadata, f"{kind}.nextn_predict_layers") if has_head else 0
+    return integer(header.metadata, f"{kind}.block_count") - heads
+
+
+def _is_recurrent(header: GgufHeader, layer: int) -> bool:
+    return is_hybrid(header) and (layer + 1) % _attention_interval(header.metadata) > 0
 
 
 # --- the config -----------------------------------------------------------------------------------
@@ -277,14 +381,15 @@ def mlx_config(header: GgufHeader) -> dict[str, Any]:
     except (TypeError, ValueError, KeyError, ZeroDivisionError) as error:
         raise CorruptModel(f"invalid metadata ({str(error)[:80]})", expected="numbers") from error
     _check_features(header, config)
-    kinds = {name: kind_of(number) for name, number in header.tensor_types.items()}
+    kinds = {part: kind_of(header.tensor_types[name]) for name, parts in tensor_parts(header).items() for part in parts}
     blocks = {name: kind for name, kind in kinds.items() if kind in BLOCK_SIZES}
     return config | {BLOCKS: {architecture.tensor_name(n).removesuffix(".weight"): kind for n, kind in blocks.items()}}
 
 
 def _check_tensors(architecture: Architecture, header: GgufHeader) -> None:
-    for name, number in header.tensor_types.items():
-        if number not in TENSOR_TYPES:
+    parts = tensor_parts(header)
+    for name in parts:
+        if (number := header.tensor_types[name]) not in TENSOR_TYPES:
             raise BadInput(
                 f"{name[:80]!r} as {GGML_TYPES[number][0] if number in GGML_TYPES else f'type {number}'}",
                 expected=f"only {', '.join(name for name, _, _ in TENSOR_TYPES.values())}",
@@ -294,11 +399,12 @@ def _check_tensors(architecture: Architecture, header: GgufHeader) -> None:
             raise CorruptModel(f"{name[:80]!r} in the shape {shape}", expected=f"rows of whole blocks of {per_block}")
         if per_block > 1 and (len(shape) < 2 or name.endswith(".bias")):
             raise BadInput(f"a quantised tensor {name[:80]!r}", expected="that only weight matrices are quantised")
-    found, own = header.shapes.keys(), architecture.layer_tensors
+    found, own = {part for each in parts.values() for part in each}, architecture.layer_tensors
     if architecture.model_type == "llama" and "blk.0.attn_q.bias" in found:
         own |= _ATTENTION_BIASES
-    layers = range(min(integer(header.metadata, f"{header.architecture}.block_count"), len(found)))
-    needed = {"token_embd.weight", "output_norm.weight", *(f"blk.{index}.{name}" for index in layers for name in own)}
+    needed, recurrent = {"token_embd.weight", "output_norm.weight"}, (own - _FULL_ATTENTION) | _DELTA_NET
+    for layer in range(min(_layer_count(header), len(found))):
+        needed |= {f"blk.{layer}.{name}" for name in (recurrent if _is_recurrent(header, layer) else own)}
     optional = {"gemma2": (), "llama": ("output.weight", ROPE_FACTORS)}.get(header.architecture, ("output.weight",))
     expected = f"the tensors of a {architecture.model_type} model"
     if unknown := found - needed - set(optional):
@@ -318,7 +424,10 @@ def _check_features(header: GgufHeader, config: Mapping[str, Any]) -> None:
         "rope.scale_linear": (0, 1),
         "rope.scaling.attn_factor": (1,),
     }
-    if kind != "phi3":
+    if is_hybrid(header):
+        if not 1 < config["full_attention_interval"] <= config["num_hidden_layers"]:
+            raise BadInput("only one kind of attention", expected="layers with linear and with full attention")
+    elif kind != "phi3":
         neutral["rope.dimension_count"] = (width,)
     if period := _WINDOW_PERIODS.get(kind):
         slides = [(index + 1) % period != 0 for index in range(config["num_hidden_layers"])]
@@ -338,12 +447,15 @@ def _config(architecture: Architecture, header: GgufHeader) -> dict[str, Any]:
     kind, metadata = header.architecture, header.metadata
     heads = integer(metadata, f"{kind}.attention.head_count")
     hidden = integer(metadata, f"{kind}.embedding_length")
+    own = architecture.settings(metadata)
     return {
         "architectures": [architecture.class_name],
         "model_type": architecture.model_type,
         "hidden_size": hidden,
-        "num_hidden_layers": integer(metadata, f"{kind}.block_count"),
-        "intermediate_size": integer(metadata, f"{kind}.feed_forward_length"),
+        "num_hidden_layers": _layer_count(header),
+        "intermediate_size": integer(
+            metadata, f"{kind}.feed_forward_length", own.get("shared_expert_intermediate_size")
+        ),
         "num_attention_heads": heads,
         "num_key_value_heads": integer(metadata, f"{kind}.attention.head_count_kv", heads),
         "head_dim": integer(
@@ -362,7 +474,7 @@ def _config(architecture: Architecture, header: GgufHeader) -> dict[str, Any]:
         "torch_dtype": "float32",
         "bos_token_id": metadata.get("tokenizer.ggml.bos_token_id"),
         "eos_token_id": metadata.get("tokenizer.ggml.eos_token_id"),
-        **architecture.settings(metadata),
+        **own,
     }
 
 

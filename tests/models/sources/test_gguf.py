@@ -44,7 +44,7 @@ LAYERS = 8
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An architecture that only llama.cpp runs. Its header takes several requests."""
     directory = tmp_path_factory.mktemp("gguf")
-    made = tiny_model("qwen35", directory, layers=LAYERS, chat_template="{{ messages[0].content }}" + " " * 40_000)
+    made = tiny_model("qwen3next", directory, layers=LAYERS, chat_template="{{ messages[0].content }}" + " " * 40_000)
     return made.rename(directory / "tiny-Q4_K_M.gguf")
 
 
@@ -69,7 +69,7 @@ def hub(store: ModelStore, model: Path, parts: list[Path], monkeypatch: pytest.M
         model.name: model,
         **{f"UD-IQ1_M/{part.name}": part for part in parts},
         "tiny-Q8_0.gguf": content[:-100],
-        "tiny-Q6_K.gguf": content.replace(b"qwen35", b"otter3"),
+        "tiny-Q6_K.gguf": content.replace(b"qwen3next", b"otternext"),
         "mmproj-F16.gguf": b"GGUF",
     }
     with hub_server({REPOSITORY: files}) as started:
@@ -131,7 +131,7 @@ def test_quantisations_are_stored_side_by_side_and_once(
     ("tag", "options", "kind", "said"),
     [
         ("Q8_0", {}, CorruptModel, r"^tiny-Q8_0.gguf of owner/tiny-GGUF is cut short: it has [\d,]+ of [\d,]+ bytes"),
-        ("Q6_K", {}, BadInput, r"^tiny-Q6_K.gguf of owner/tiny-GGUF has the architecture 'otter3'.*Choose"),
+        ("Q6_K", {}, BadInput, r"^tiny-Q6_K.gguf of owner/tiny-GGUF has the architecture 'otternext'.*Choose"),
         ("Q4_K_M", {"mesh_memory_bytes": 1000}, NoRoom, r"^owner/tiny-GGUF:Q4_K_M needs .* but this mesh has 1000 B"),
         ("Q4_K_M", {}, MissingExtra, r"^owner/tiny-GGUF:Q4_K_M needs llama.cpp, .*meshinfer engine install"),
     ],

@@ -242,7 +242,7 @@ def _stored(
     return mx.array(data[start : start + math.prod(shape) * dtype.size]).view(dtype).reshape(shape)
 
 
-SUPPORTED_ARCHITECTURES = tuple(ARCHITECTURES)
+SUPPORTED_ARCHITECTURES = tuple(name for name, each in ARCHITECTURES.items() if not each.is_hybrid)
 """By GGUF's names."""
 
 _LLAMA_3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
@@ -276,6 +276,10 @@ def convert_gguf(
     config = mlx_config(header)
     architecture = architecture_of(header.metadata)
     assert architecture is not None
+    if architecture.is_hybrid:
+        raise BadInput(
+            f"the architecture {header.architecture!r}", expected=f"one of {', '.join(SUPPORTED_ARCHITECTURES)}"
+        )
     write_text_files(header, target, for_mlx_lm=True)
     tensors = GgufTensors(parts, headers, architecture, keep_blocks)
     del config[BLOCKS]

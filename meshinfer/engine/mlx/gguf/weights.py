@@ -15,6 +15,7 @@ from typing import Any
 
 import mlx.core as mx
 from mlx import nn
+from mlx.utils import tree_flatten
 
 from meshinfer.models.formats.gguf import TENSOR_TYPES, GgufTensor
 from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, Architecture
@@ -59,6 +60,19 @@ def _header(tensors: Sequence[GgufTensor], start: int) -> bytes:
         offsets = tensor.offset - start, tensor.end - start
         entries[tensor.name] = {"dtype": dtype, "shape": shape, "data_offsets": offsets}
     return json.dumps(entries, separators=(",", ":")).encode()
+
+
+def unfused(
+    model: nn.Module, architecture: Architecture, arrays: Mapping[str, mx.array], parts: Mapping[str, Sequence[str]]
+) -> dict[str, mx.array]:
+    """`arrays`, with each fused matrix split into its `parts` (`gguf_mlx.tensor_parts`). The new `model` has their sizes."""
+    flat: Any = tree_flatten(model.parameters())
+    parameters, split = dict(flat), dict[str, mx.array]()
+    for name, own in parts.items():
+        ends = list(accumulate(parameters[architecture.tensor_name(part)].shape[-2] for part in own[:-1]))
+        pieces = map(mx.contiguous, mx.split(arrays[name], ends, axis=-2)) if ends else [arrays[name]]
+        split.update(zip(own, pieces, strict=True))
+    return split
 
 
 def set_weights(model: Any, architecture: Architecture, arrays: Mapping[str, mx.array]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,20 +14,40 @@ from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import mlx_config
 from tests.engine.llama.tiny_models import tiny_model
 
-VARIANTS = ("llama", "llama+3", "llama+moe", "qwen2", "qwen3", "qwen3moe", "gemma2", "gemma3", "phi3", "gpt-oss")
+HYBRIDS = ("qwen35", "qwen35moe+mtp")
+VARIANTS = (
+    "llama",
+    "llama+3",
+    "llama+moe",
+    "qwen2",
+    "qwen3",
+    "qwen3moe",
+    "gemma2",
+    "gemma3",
+    "phi3",
+    "gpt-oss",
+    *HYBRIDS,
+)
 """Names of `tiny_model`. `llama+3` has rotary factors, and `llama+moe` is Mixtral."""
+_QKV = {"attn_qkv": ("attn_q", "attn_k", "attn_v")}
+_FUSED: dict[str, Mapping[str, Sequence[str]]] = {
+    "phi3": _QKV,
+    "qwen35": _QKV | {"attn_qkv_gate": ("attn_qkv", "attn_gate"), "ssm_beta_alpha": ("ssm_beta", "ssm_alpha")},
+    "qwen35moe+mtp": {"ffn_gate_up_exps": ("ffn_gate_exps", "ffn_up_exps")},
+}
+"""The matrices that these variants join, as llama.cpp's converter can."""
 
 
 def tiny_stored(name: str, directory: Path, **options: Any) -> Path:
     """Make `directory` a stored model. `options` are those of `tiny_model`."""
     file = tiny_model(name, directory, **options)
-    rewrite(file, directory / "model.gguf", fuses_attention=name == "phi3")
+    rewrite(file, directory / "model.gguf", fused=_FUSED.get(name))
     file.unlink()
     return with_config(directory)
 
 
-def rewrite(file: Path, target: Path, *, fuses_attention: bool = False, **options: Any) -> None:
-    """Copy a file with the `options` of `GGUFWriter`. Real Phi-3 files have one matrix for queries, keys and values."""
+def rewrite(file: Path, target: Path, *, fused: Mapping[str, Sequence[str]] | None = None, **options: Any) -> None:
+    """Copy a file with the `options` of `GGUFWriter`. Each matrix of `fused` replaces its parts."""
     source = gguf.GGUFReader(file)
     writer = gguf.GGUFWriter(target, source.fields["general.architecture"].contents(), **options)
     for key, field in source.fields.items():
@@ -34,12 +55,13 @@ def rewrite(file: Path, target: Path, *, fuses_attention: bool = False, **option
             writer.add_key_value(key, field.contents(), *field.types)
     data = {tensor.name: tensor.data for tensor in source.tensors}
     for tensor in source.tensors:
-        name = tensor.name
-        if fuses_attention and name.endswith("attn_q.weight"):
-            fused = np.concatenate([data[name.replace("attn_q", f"attn_{part}")] for part in "qkv"])
-            writer.add_tensor(name.replace("attn_q", "attn_qkv"), fused, raw_dtype=tensor.tensor_type)
-        elif not (fuses_attention and name.endswith(("attn_k.weight", "attn_v.weight"))):
+        name, own = tensor.name, tensor.name.split(".")[-2]
+        whole, parts = next((each for each in (fused or {}).items() if own in each[1]), (own, ()))
+        if not parts:
             writer.add_tensor(name, tensor.data, raw_dtype=tensor.tensor_type)
+        elif own == parts[0]:
+            rows = np.concatenate([data[name.replace(own, part)] for part in parts], axis=-2)
+            writer.add_tensor(name.replace(own, whole), rows, raw_dtype=tensor.tensor_type)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

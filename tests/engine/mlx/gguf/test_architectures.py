@@ -26,12 +26,17 @@ from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_mlx import MIXING
 from meshinfer.topology.activation_encoding import ActivationEncoding
-from tests.engine.mlx.gguf.stored_kit import VARIANTS, tiny_stored
+from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, tiny_stored
 
 TOKENS = np.random.default_rng(1).integers(3, 288, (1, 40), np.int32)
 """Longer than the sliding windows."""
 LINEAR = {"rope.scaling.type": "linear", "rope.scaling.factor": 4.0}
 YARN = {"rope.scaling.type": "yarn", "rope.scaling.factor": 4.0, "rope.scaling.original_context_length": 64}
+QWEN35 = {
+    "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e7, "rope.dimension_count": 16,
+    "rope.dimension_sections": np.array([3, 3, 2, 0], np.int32),
+}  # fmt: skip
+"""As in published files."""
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {name: (name, {}) for name in VARIANTS} | {
     "gemma2, 27B": ("gemma2+27b", {}),
     "gemma3, 27B": ("gemma3+27b", {}),
@@ -44,6 +49,11 @@ MODELS: dict[str, tuple[str, dict[str, Any]]] = {name: (name, {}) for name in VA
     "gemma3, linear": ("gemma3", LINEAR | {"rope.freq_base": 1e6}),
     "gpt-oss, yarn": ("gpt-oss", YARN),
     "phi3, partial rotation": ("phi3", {"rope.dimension_count": 8}),
+    "qwen35": ("qwen35", QWEN35),
+    "qwen35, three value heads a key": ("qwen35+mtp", QWEN35 | {"ssm.time_step_rank": 6, "ssm.inner_size": 192}),
+    "qwen35, one value head a key": ("qwen35", QWEN35 | {"ssm.group_count": 4}),
+    "qwen35moe": ("qwen35moe", QWEN35),
+    "qwen35moe+mtp": ("qwen35moe+mtp", QWEN35 | {"feed_forward_length": None}),
 }
 
 
@@ -70,12 +80,12 @@ def logits(directory: Path, engines: Sequence[Any], bounds: Sequence[int]) -> An
 
 
 @pytest.mark.parametrize(
-    "name", [name if name == "llama+3" else pytest.param(name, marks=pytest.mark.slow) for name in MODELS]
+    "name", [name if name in ("llama+3", *HYBRIDS) else pytest.param(name, marks=pytest.mark.slow) for name in MODELS]
 )
 def test_both_engines_give_the_same_logits_alone_and_at_every_cut(name: str, tmp_path: Path) -> None:
     variant, keys = MODELS[name]
     header = read_header(tiny_stored(variant, tmp_path, keys=keys) / "model.gguf")
-    layers = header.get("block_count")
+    layers = header.get("block_count") - header.get("nextn_predict_layers", 0)
     expected = logits(tmp_path, [on_llama_cpp], [0, layers])
     cuts = legal_cuts(header)[:: 1 if layers <= 8 else layers // 2]  # two cuts of the large Gemmas
     assert cuts
@@ -101,8 +111,9 @@ def test_a_stage_that_computes_in_bfloat16_mixes_too(name: str, encoding: Activa
     assert outputs[0].dtype == mx.bfloat16
     (hidden,) = from_tensors(as_tensors(encode_activations(outputs, encoding)))
     expected = on_llama_cpp(tmp_path, 0, 8, None)
+    limit = 0.05 if name in HYBRIDS else 0.03  # measured: up to 0.034
     # The median, because rounding may choose another expert for some token.
-    assert np.median(np.abs(on_llama_cpp(tmp_path, end, 8, hidden) - expected)) < 0.03 * expected.std()
+    assert np.median(np.abs(on_llama_cpp(tmp_path, end, 8, hidden) - expected)) < limit * expected.std()
 
 
 def test_every_architecture_that_mixes_is_tested() -> None:

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from huggingface_hub import constants
 
@@ -15,15 +16,19 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import bytes_in
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
+from meshinfer.models.renewal import renew_all
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer_testing.hub_server import REVISION, hub_server
+from tests.engine.mlx.gguf.stored_kit import HYBRIDS, tiny_stored
 from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
+from tests.engine.mlx.gguf.test_weights import load, logits
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
 
@@ -114,3 +119,34 @@ def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
     (manifest,) = store.manifests()
     assert (manifest.info, manifest.hub_source) == (converted, ""), "the hub does not have the converted files"
     assert not list(Path(constants.HF_HUB_CACHE).glob("*/refs/*")), "nor does its cache get an empty revision"
+
+
+@pytest.mark.parametrize("name", HYBRIDS)
+def test_a_hybrid_that_an_earlier_release_stored_gains_mlx_and_keeps_its_digest_and_pieces(
+    name: str, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = (tiny_stored(name, tmp_path, weight_type="Q8_0") / "model.gguf").rename(tmp_path / "tiny.gguf")
+    with monkeypatch.context() as earlier:
+        earlier.delitem(ARCHITECTURES, name.partition("+")[0])
+        earlier.setattr("meshinfer.models.formats.extras.installed_extras", lambda: ("llama",))
+        get(store, file)
+    before, fresh = store.with_index(TINY), ModelStore(tmp_path / "fresh")
+    assert [renew_all(store, ProgressObserver(), describe) for _ in range(2)] == [(TINY,), ()]
+    get(fresh, file)
+    after, pulled = store.with_index(TINY), fresh.with_index(TINY)
+    assert before
+    assert after
+    assert pulled
+    old, card = before.info.card, after.info.card
+    assert (card, card.digest, after.index) == (pulled.info.card, old.digest, before.index)
+    assert (card.engine_names, card.engines[1:], card.extra, card.tensor_degrees) == (
+        ("mlx", "llama"),
+        old.engines,
+        "",
+        (),
+    )
+    for fact in ("kv_elements_per_token", "state_elements", "convolution_channels", "recurrence", "experts"):
+        assert [getattr(each, fact) for each in card.layers] == [getattr(each, fact) for each in old.layers]
+    directory = store.path(TINY)
+    converted = np.array(logits(load(directory, keeps_weights=False)))
+    assert np.abs(logits(load(directory, 0, 3), load(directory, 3)) - converted).max() < 0.02 * converted.std()

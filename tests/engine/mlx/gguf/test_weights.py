@@ -20,7 +20,7 @@ from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, mlx_refusal
 from meshinfer.models.pieces import ENDS, EVERY
 from meshinfer.models.stored_pieces import StoredRanges
 from tests.engine.llama.tiny_models import tiny_model
-from tests.engine.mlx.gguf.stored_kit import VARIANTS, rewrite, tiny_stored, with_config
+from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, rewrite, tiny_stored, with_config
 
 MODEL = ModelId("tests/tiny")
 TOKENS = [[5, 80, 13, 200, 7, 99]]
@@ -43,8 +43,8 @@ def logits(*seats: LoadedSeat) -> list[Any]:
     [
         name if name in ("gemma3", "gpt-oss") else pytest.param(name, marks=pytest.mark.slow)
         for name in VARIANTS
-        if name
-        not in ("llama+3", "gemma2")  # conversions have only real models' rotary factors, and no window for Gemma 2
+        # Conversions have only real models' rotary factors, no window for Gemma 2, and no linear attention.
+        if name not in ("llama+3", "gemma2", *HYBRIDS)
     ],
 )
 def test_a_file_gives_the_card_and_the_logits_of_its_conversion(name: str, tmp_path: Path) -> None:
