@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,23 +33,32 @@ class Shape:
     value_heads: int = 0
     """Of linear attention. 0: it has none."""
     context_tokens: int = 32768
+    hidden: int = HIDDEN
 
 
-SHAPES = {
-    "dense": Shape("TinyLlama 1.1B", "llama", 22, 32, 4, 64, 5632),
-    "moe": Shape("6 layers of Qwen3-30B-A3B", "qwen3moe", 6, 32, 4, 128, 768, experts=128),
-    "hybrid": Shape("12 layers of Qwen3.5-2B", "qwen35", 12, 8, 2, 256, 6144, value_heads=LINEAR_HEADS),
-}
 HYBRID_MOE = Shape(
     "Qwen3.6-35B-A3B", "qwen35moe", 40, 16, 2, 256, 512, experts=256, value_heads=32, context_tokens=262144
 )
 """A layer has 0.5 GB."""
+SHAPES = {
+    "dense": Shape("TinyLlama 1.1B", "llama", 22, 32, 4, 64, 5632),
+    "moe": Shape("2 layers of Qwen3-30B-A3B", "qwen3moe", 2, 32, 4, 128, 768, experts=128),
+    "hybrid": Shape("12 layers of Qwen3.5-2B", "qwen35", 12, 8, 2, 256, 6144, value_heads=LINEAR_HEADS),
+    "hybrid-moe": replace(HYBRID_MOE, title="5 layers of Qwen3.6-35B-A3B", layers=5),
+}
 
 
 def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
     """The file of one of `SHAPES`, with SmolLM2's tokenizer. The first call makes it."""
-    path = DIRECTORY / f"{name}-shape.{kind}.gguf"
+    path = DIRECTORY / f"{name}-{SHAPES[name].layers}-layers.{kind}.gguf"
     return path if path.exists() else write_gguf(path, SHAPES[name], kind)
+
+
+def narrow_gguf(name: str) -> Path:
+    """A model with the KV cache and the states of one of `SHAPES`, and a fraction of its work."""
+    shape, path = SHAPES[name], DIRECTORY / f"{name}-{SHAPES[name].layers}-layers.narrow.gguf"
+    narrow = replace(shape, hidden=256, inner=256, heads=shape.kv_heads, experts=min(shape.experts, EXPERTS_PER_TOKEN))
+    return path if path.exists() else write_gguf(path, narrow)
 
 
 def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
@@ -66,9 +75,9 @@ def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
         writer.add_rope_dimension_sections([11, 11, 10, 0])
     writer.add_layer_norm_rms_eps(1e-6)
     usual, finer = TYPES[kind]
-    add_random_matrix(writer, "token_embd.weight", vocabulary, HIDDEN, usual)
-    add_random_matrix(writer, "output.weight", vocabulary, HIDDEN, finer)
-    writer.add_tensor("output_norm.weight", np.ones(HIDDEN, np.float32))
+    add_random_matrix(writer, "token_embd.weight", vocabulary, shape.hidden, usual)
+    add_random_matrix(writer, "output.weight", vocabulary, shape.hidden, finer)
+    writer.add_tensor("output_norm.weight", np.ones(shape.hidden, np.float32))
     for layer in range(shape.layers):
         _add_layer(writer, shape, layer, usual, usual if layer % 2 else finer)
     writer.write_header_to_file()
@@ -80,7 +89,7 @@ def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
 
 def _sizes(shape: Shape) -> dict[str, int]:
     sizes = {
-        "block_count": shape.layers, "context_length": shape.context_tokens, "embedding_length": HIDDEN, "feed_forward_length": shape.inner,
+        "block_count": shape.layers, "context_length": shape.context_tokens, "embedding_length": shape.hidden, "feed_forward_length": shape.inner,
         "attention.head_count": shape.heads, "attention.head_count_kv": shape.kv_heads, "attention.key_length": shape.head_width,
         "attention.value_length": shape.head_width, "rope.dimension_count": shape.head_width,
     }  # fmt: skip
@@ -106,32 +115,36 @@ def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) ->
     queries, linear = shape.heads * shape.head_width, shape.value_heads * LINEAR_WIDTH
     qkv = 2 * LINEAR_HEADS * LINEAR_WIDTH + linear
     ones: dict[str, Any] = dict.fromkeys(
-        ("attn_norm.weight", f"{'post_attention' if is_hybrid else 'ffn'}_norm.weight"), HIDDEN
+        ("attn_norm.weight", f"{'post_attention' if is_hybrid else 'ffn'}_norm.weight"), shape.hidden
     )
     if is_hybrid and (layer + 1) % INTERVAL:
-        matrices = {"attn_qkv": (qkv, HIDDEN), "attn_gate": (linear, HIDDEN), "ssm_out": (HIDDEN, linear)}
-        matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (shape.value_heads, HIDDEN))
+        matrices = {
+            "attn_qkv": (qkv, shape.hidden),
+            "attn_gate": (linear, shape.hidden),
+            "ssm_out": (shape.hidden, linear),
+        }
+        matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (shape.value_heads, shape.hidden))
         ones |= {"ssm_conv1d.weight": (qkv, TAPS), "ssm_dt.bias": shape.value_heads, "ssm_norm.weight": LINEAR_WIDTH}
         writer.add_tensor(f"blk.{layer}.ssm_a", np.full(shape.value_heads, -0.1, np.float32))
     else:
-        matrices = {"attn_q": (queries * (2 if is_hybrid else 1), HIDDEN), "attn_output": (HIDDEN, queries)}
-        matrices |= dict.fromkeys(("attn_k", "attn_v"), (shape.kv_heads * shape.head_width, HIDDEN))
+        matrices = {"attn_q": (queries * (2 if is_hybrid else 1), shape.hidden), "attn_output": (shape.hidden, queries)}
+        matrices |= dict.fromkeys(("attn_k", "attn_v"), (shape.kv_heads * shape.head_width, shape.hidden))
         if is_hybrid or is_moe:
             ones |= dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), shape.head_width)
     for name, size in matrices.items():
         add_random_matrix(writer, f"blk.{layer}.{name}.weight", *size, finer if name == "attn_v" else usual)
     for name, size in {
-        "gate": (shape.inner, HIDDEN),
-        "up": (shape.inner, HIDDEN),
-        "down": (HIDDEN, shape.inner),
+        "gate": (shape.inner, shape.hidden),
+        "up": (shape.inner, shape.hidden),
+        "down": (shape.hidden, shape.inner),
     }.items():
         tensor = f"blk.{layer}.ffn_{name}{'_exps' if is_moe else ''}.weight"
         add_random_matrix(writer, tensor, *size, finer if name == "down" else usual, (shape.experts,) if is_moe else ())
         if is_moe and is_hybrid:
             add_random_matrix(writer, tensor.replace("_exps", "_shexp"), *size, finer if name == "down" else usual)
-            ones["ffn_gate_inp_shexp.weight"] = HIDDEN
+            ones["ffn_gate_inp_shexp.weight"] = shape.hidden
     if is_moe:
-        router = np.random.default_rng(layer).normal(0, 0.02, (shape.experts, HIDDEN))
+        router = np.random.default_rng(layer).normal(0, 0.02, (shape.experts, shape.hidden))
         writer.add_tensor(f"blk.{layer}.ffn_gate_inp.weight", router.astype(np.float32))
     for name, size in ones.items():
         writer.add_tensor(f"blk.{layer}.{name}", np.ones(size, np.float32))

@@ -1,9 +1,13 @@
 """Both engines over HTTP, compared with `llama-bench`: on one node, and on three against three RPC servers.
 
     python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--tokens 256] [--shapes dense moe hybrid] [--sides llama mlx]
+    python -m scripts.bench.llama_engine --tokens 16000 --rounds 1 --shapes moe hybrid-moe --sides mlx
 
 All take the same GGUF file, with random Q4_K_M weights, and have the same number of threads in each process. They alternate
 in each round. `llama-bench` neither samples nor makes text; our time to the first token includes both. An idle machine is assumed.
+
+`llama-bench` gets its best setting of flash attention and repacking, separately for prefill and decode. MLX's prefill skips
+the last layer's attention, which flatters it with few layers. So its rate is also given as if that layer cost as much as the others.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ import os
 import subprocess
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from statistics import median
+from typing import Any, NamedTuple
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
@@ -26,14 +31,14 @@ from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
-from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
+from scripts.bench.gguf_shapes import SHAPES, narrow_gguf, shaped_gguf
 from scripts.bench.rivals import rpc_servers
 from scripts.bench.tables import header, row, spread
 
 ANSWER_TOKENS, STAGES = 48, 3
 PATIENCE_SECONDS = 600.0
-MLX_SHAPES = ("dense", "moe")
-"""Those whose GGUF files the MLX engine reads."""
+TRIAL_TOKENS = 128
+"""The prefill chunk by which `llama-bench`'s settings are compared."""
 Rates = tuple[float, float]
 """Tokens per second of prefill and decode."""
 
@@ -45,11 +50,10 @@ class Side(NamedTuple):
     engine: str
     nodes: slice
     rival: str = ""
-    options: tuple[str, ...] = ()
 
 
 SIDES = {
-    "llama": Side("meshinfer, llama.cpp engine", "llama", slice(1), "`llama-bench --repack 0`", ("--repack", "0")),
+    "llama": Side("meshinfer, llama.cpp engine", "llama", slice(1), "`llama-bench`"),
     "mlx": Side("meshinfer, MLX engine", "mlx", slice(1), "`llama-bench`"),
     "int8": Side("the same with int8 prefill", "mlx", slice(1, 2)),
     "split": Side("meshinfer, llama.cpp engine, three nodes", "llama", slice(STAGES), "three RPC servers"),
@@ -89,22 +93,25 @@ def main() -> None:
 def compare(group: AgentGroup[OneMachine], shape: str, side: Side, given: argparse.Namespace) -> list[tuple[str, ...]]:
     """One model has one instance, so each placement alternates with its rival, and the sides follow each other."""
     model, nodes, ours, theirs = ModelId(f"bench/{shape}"), group.node_ids()[side.nodes], list[Rates](), list[Rates]()
-    programs, takes_part, expected = assets.llama_cpp(), side.engine != "mlx" or shape in MLX_SHAPES, ""
-    if takes_part:
-        group.free()
-        expected = predicted(group, model, side.engine, nodes[0], given.tokens) if len(nodes) == 1 else ""
-        group.engines = (side.engine,)
-        group.add(nodes, model)
-        answer(group, model, 8, 4)
-    bench = [str(programs / "llama-bench"), "-m", str(shaped_gguf(shape)), "-t", given.threads, *side.options]
+    group.free()
+    expected = predicted(group, model, side.engine, nodes[0], given.tokens) if len(nodes) == 1 else ""
+    group.engines = (side.engine,)
+    group.add(nodes, model)
+    answer(group, model, 8, 4)
+    programs, settings = assets.llama_cpp(), ""
     with rpc_servers(programs, len(nodes), given.threads) if len(nodes) > 1 else contextlib.nullcontext([]) as servers:
         for _ in range(given.rounds):
             if side.rival:
-                theirs.append(llama_bench([*bench, *servers], given.tokens))
-            if takes_part:
-                ours.append(answer(group, model, given.tokens, ANSWER_TOKENS))
-    rows = (side.rival, theirs, ""), (side.title, ours, expected)
-    return [(title, *map(spread, zip(*runs, strict=True)), more) for title, runs, more in rows if runs]
+                rates, settings = llama_bench(
+                    [str(programs / "llama-bench"), "-t", given.threads, *servers], shape, given.tokens
+                )
+                theirs.append(rates)
+            ours.append(answer(group, model, given.tokens, ANSWER_TOKENS))
+    prefill, decode = map(spread, zip(*ours, strict=True))
+    if side.engine == "mlx" and not SHAPES[shape].value_heads:
+        prefill += f"; {median(rate for rate, _ in ours) * (1 - 1 / SHAPES[shape].layers):.1f} with the last layer"
+    rival = [(f"{side.rival}, {settings}", *map(spread, zip(*theirs, strict=True)), "")] if theirs else []
+    return [*rival, (side.title, prefill, decode, expected)]
 
 
 def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_id: NodeId, tokens: int) -> str:
@@ -125,15 +132,32 @@ def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_i
     return f"{tokens / times['ttft_seconds']:.0f} / {times['tokens_per_second_alone']:.0f}"
 
 
-def llama_bench(command: Sequence[str], tokens: int) -> Rates:
-    """Decode runs behind a prompt of the same length as ours."""
+def llama_bench(command: Sequence[str], shape: str, tokens: int) -> tuple[Rates, str]:
+    """The best rates, and their settings. Decode runs behind a prompt of the same length as ours.
 
-    def rate(prompt_tokens: int, output_tokens: int, depth: int) -> float:
-        sizes = ["-p", str(prompt_tokens), "-n", str(output_tokens), "-d", str(depth), "-r", "1", "-o", "json"]
-        sizes += ["--no-warmup"] * (prompt_tokens > 1024)  # it would run the whole prompt twice
-        return json.loads(subprocess.run([*command, *sizes], capture_output=True, check=True).stdout)[0]["avg_ts"]
+    Only the best setting prefills the whole prompt. For the trials, a narrow model computes the KV cache, which `llama-bench`
+    restores for the next model of the same command.
+    """
+    file = str(shaped_gguf(shape))
 
-    return rate(tokens, 0, 0), rate(0, ANSWER_TOKENS - 1, tokens)
+    def run(models: str, options: str) -> list[dict[str, Any]]:
+        arguments = [*command, "-m", models, "-r", "1", "-o", "json", *options.split()]
+        tests = json.loads(subprocess.run(arguments, capture_output=True, check=True).stdout)
+        return [test for test in tests if test["model_filename"] == file]
+
+    trials = f"--repack 0,1 -p {TRIAL_TOKENS} -n {ANSWER_TOKENS - 1} -d 0,{tokens}"
+    chunk_seconds, decodes = dict[str, float](), dict[str, float]()
+    for flash in (0, 1):
+        for test in run(f"{narrow_gguf(shape)},{file}", f"-fa {flash} {trials}"):
+            setting = f"-fa {flash} --repack {test['repack']:d}"
+            if test["n_prompt"]:  # the time grows linearly with the depth, so the two ends stand for the whole prompt
+                chunk_seconds[setting] = chunk_seconds.get(setting, 0) + TRIAL_TOKENS / test["avg_ts"]
+            elif test["n_depth"]:
+                decodes[setting] = test["avg_ts"]
+    for_prefill, for_decode = min(chunk_seconds, key=chunk_seconds.__getitem__), max(decodes, key=decodes.__getitem__)
+    warm_up = "--no-warmup" if tokens > 1024 else ""  # it would run the whole prompt twice
+    (whole,) = run(file, f"{for_prefill} -p {tokens} -n 0 {warm_up}")
+    return (whole["avg_ts"], decodes[for_decode]), f"`{for_prefill}` / `{for_decode}`"
 
 
 def answer(group: AgentGroup[OneMachine], model: ModelId, prompt_tokens: int, output_tokens: int) -> Rates:
