@@ -63,6 +63,7 @@ add_to_graph = ggml_function("ggml_build_forward_expand", None, POINTER, POINTER
 keep_as_output = ggml_function("ggml_set_output", None, POINTER)
 read_tensor = ggml_function("ggml_backend_tensor_get", None, POINTER, POINTER, ctypes.c_size_t, ctypes.c_size_t)
 is_contiguous = ggml_function("ggml_is_contiguous", ctypes.c_bool, POINTER)
+row_bytes = ggml_function("ggml_row_size", ctypes.c_size_t, ctypes.c_int, ctypes.c_int64)
 free_buffer = ggml_function("ggml_backend_buffer_free", None, POINTER)
 fopen = ggml_function("ggml_fopen", POINTER, ctypes.c_char_p, ctypes.c_char_p)
 _op_name = ggml_function("ggml_op_name", ctypes.c_char_p, ctypes.c_int)

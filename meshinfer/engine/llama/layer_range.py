@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolError
 from meshinfer.base.threads import pause
+from meshinfer.engine.llama.cpu_attention import copy_by_head, cpu_buffer_bytes
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.describe import main_kind
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
@@ -286,13 +287,15 @@ class RangeContext:
         self._window: GraphWindow | None = None
         self._window_changes = 0
         self._takes_images = takes_images
+        self.cpu_buffer_bytes = 0
+        """The limit for `copy_by_head`."""
         self.final_states: NDArray[np.float32] | None = None
         """What an MTP head reads, for each token of the latest `run`. None without a head, and for several rows."""
         # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
         # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
         self._computes_logits = layers.is_last or not (layers.slice.has_vocabulary or layers.slice.has_trailer)
         parameters.n_batch = parameters.n_ubatch = min(parameters.n_batch, parameters.n_ubatch)
-        with ExitStack() as resources, logged_lines():
+        with ExitStack() as resources, logged_lines() as lines:
             if not (layers.is_first and layers.is_last):
                 self._cut = GraphCut(layers.slice, layers.embedding, layers.absent, parameters.n_ubatch, resources)
             if takes_images and uses_mrope(layers.model):
@@ -307,6 +310,7 @@ class RangeContext:
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
         self._most_tokens: int = lc.llama_n_ubatch(self.context)
+        self.cpu_buffer_bytes = cpu_buffer_bytes(lines)
         self._takes_any_order = (
             parameters.kv_unified
             and not lc.llama_model_is_recurrent(layers.model)
@@ -327,6 +331,8 @@ class RangeContext:
             self._rope.connect(graph)
         if self._window:
             self._window.narrow(graph, self._batch.size)
+        elif self.cpu_buffer_bytes:
+            copy_by_head(graph, self.cpu_buffer_bytes, self._most_tokens)
 
     def use_window(self, window: GraphWindow | None) -> None:
         """Let the next graphs compute only these layers, or all again."""

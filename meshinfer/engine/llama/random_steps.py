@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from meshinfer.base.units import GIB
 from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
 from meshinfer.engine.llama.library import failure, lc
 from meshinfer.engine.llama.random_model import RandomModel
@@ -35,6 +36,8 @@ class RandomSteps:
         if callback is not None:
             parameters.cb_eval = callback
         self.layers, self.context = layers, RangeContext(layers, parameters)
+        if self.context.cpu_buffer_bytes:  # a narrow model's has no room for the copies that a real one makes
+            self.context.cpu_buffer_bytes = GIB
         self._memory = lc.llama_get_memory(self.context.context)
         self._length = 0
         self.threads = threads

@@ -1,0 +1,77 @@
+"""Speeds up decode steps at a long context on a CPU, by copying each layer's keys and values into the order of their heads.
+
+A cell of the KV cache has all heads side by side. For fewer than 64 tokens, ggml's flash attention reads the context once for each
+query head, in strides that the processor does not prefetch. On a contiguous copy, it gives the same bits several times faster.
+
+Decode would be faster still without flash attention. But prefill would then hold all scores, 6.5 GB for 32 heads at 100,000 tokens,
+and blocks would have another layout than a GPU's.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from math import prod
+
+from meshinfer.base.units import MIB
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.ggml import GgmlTensor
+from meshinfer.engine.llama.graph_cut import Graph
+
+LEAST_CELLS = 2048
+"""A shorter context stays in the processor's caches."""
+_LEAST_READS = 3
+"""Of each cell, on average. Other conversations' cells are copied too, and a copy costs about as much as one read."""
+_TILED_TOKENS = 64
+"""From this many tokens on, ggml copies tiles itself."""
+_SPARE_SHARE = 0.1
+"""Of the compute buffer, for fragmentation and for arrays that do not shrink with the step."""
+_ATTENTION, _PERMUTE, _VIEW, _CONT = map(ggml.op_number, ("FLASH_ATTN_EXT", "PERMUTE", "VIEW", "CONT"))
+_COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = +([\d.]+) MiB")
+
+
+def cpu_buffer_bytes(lines: Sequence[str]) -> int:
+    """The compute buffer of the context that logged these lines. 0 if it has a GPU, to which ggml might send the copies."""
+    sizes = {found[1]: float(found[2]) for found in map(_COMPUTE_BUFFER.search, lines) if found}
+    return int(sizes["CPU"] * MIB) if sizes.keys() == {"CPU"} else 0
+
+
+def copy_by_head(graph: Graph, buffer_bytes: int, chunk_tokens: int) -> int:
+    """Change a new graph, and return the number of its copies.
+
+    They take only what the step leaves of the compute buffer, which is sized for a chunk. So the memory plan holds.
+    """
+    copies = 0
+    for node in map(GgmlTensor.from_address, graph.where(graph.rows["op"] == _ATTENTION)):
+        if not node.src[3]:
+            continue
+        queries, keys, values, mask = map(GgmlTensor.from_address, node.src[:4])
+        tokens, reads = queries.ne[1] * queries.ne[3], prod(queries.ne[1:]) * mask.ne[0]
+        if tokens >= _TILED_TOKENS or mask.ne[0] < LEAST_CELLS or reads < _LEAST_READS * prod(keys.ne[1:]):
+            continue
+        room_bytes = buffer_bytes * (1 - _SPARE_SHARE - tokens / chunk_tokens)
+        for each in (keys, values):
+            if _is_interleaved(graph, each) and (size_bytes := each.nb[2] * prod(each.ne[1:])) <= room_bytes:
+                _make_contiguous(each)
+                room_bytes -= size_bytes
+                copies += 1
+    return copies
+
+
+def _is_interleaved(graph: Graph, permuted: GgmlTensor) -> bool:
+    """Whether it is the only reader of a view whose cells have several heads, without gaps."""
+    if (
+        permuted.op != _PERMUTE
+        or permuted.ne[2] == 1
+        or permuted.nb[2] != ggml.row_bytes(permuted.type, permuted.ne[0])
+    ):
+        return False
+    return GgmlTensor.from_address(permuted.src[0]).op == _VIEW and len(graph.readers(permuted.src[0])) == 1
+
+
+def _make_contiguous(permuted: GgmlTensor) -> None:
+    """Nodes cannot be inserted into a built graph. So the view takes over the permutation, and that node becomes the copy."""
+    view = GgmlTensor.from_address(permuted.src[0])
+    view.ne, view.nb = permuted.ne, permuted.nb
+    permuted.nb[1:] = [view.nb[2] * prod(view.ne[1:axis]) for axis in (1, 2, 3)]
+    permuted.op, permuted.view_src, permuted.view_offs, permuted.data = _CONT, 0, 0, None
