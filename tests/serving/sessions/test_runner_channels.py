@@ -146,7 +146,9 @@ async def connected(mesh: Mesh) -> AsyncIterator[RunnerChannels]:
 
 async def relay(mesh: Mesh, channels: InstanceChannels, records: Any) -> MeshinferError:
     node = cast("Any", mesh)
-    answering = Answering(cast("Any", None), EventStream(9), node, node, node, WarmInstances())
+    answering = Answering(
+        cast("Any", SimpleNamespace(emitted_ids=())), EventStream(9), node, node, node, WarmInstances()
+    )
     with pytest.raises(MeshinferError) as caught:
         await answering._relay(records, channels)
     return caught.value
