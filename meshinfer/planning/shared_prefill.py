@@ -277,11 +277,12 @@ class _Search:
     def _layer_sums(self, seat: Seat) -> list[float]:
         """See `_Helper.sums`. Layers outside the seat take its mean."""
         positions, seconds = self._query.positions, dict[int, float]()
+        shared = replace(self._placement, chunk_tokens=0)  # the decoder has its large chunks only alone
         for run in layer_runs(seat.start, seat.end, seat.offload):
             count = run.end - run.start
             gpus = () if run.device_id == CPU_DEVICE else (DeviceLayers(run.device_id, count),)
             offload = Offload(gpus, count * bool(run.experts), count * (run.experts == "disk"))
-            part = replace(self._placement, seats=(replace(seat, start=run.start, end=run.end, offload=offload),))
+            part = replace(shared, seats=(replace(seat, start=run.start, end=run.end, offload=offload),))
             total = prefill_seconds(
                 part, self._topology, self._card, positions.start, positions.stop, self._chunk_tokens
             )

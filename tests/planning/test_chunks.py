@@ -8,9 +8,11 @@ import pytest
 
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
 from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook
 
 EXPERTS, DENSE = gguf_model(48, 2048, 768, experts=128, used=8), gguf_model(64, 5120, 27_648)
@@ -36,6 +38,17 @@ def test_chunks_shrink_before_a_placement_is_refused() -> None:
     found = validate_placement(replace(placement, chunk_tokens=4096), Topology.of([PC], ()), EXPERTS)
     assert isinstance(found, Plan)
     assert found.placement.chunk_tokens < 4096
+
+
+def test_a_prompt_is_not_shared_in_small_chunks_if_large_ones_are_faster() -> None:
+    own, *others = (
+        replace(gaming_pc(name), prefill_chunk_tokens=512, helps=(), stores_cache=True, addresses=()) for name in "abc"
+    )
+    links = [Link(own.node_id, each.node_id, 1e-3, bandwidth_bytes_per_second=1e9) for each in others]
+    large = planned(own).placement
+    query = PrefillQuery(large, EXPERTS, Topology.of([own, *others], links), own.node_id, range(12_000))
+    assert plan_prefill(query, may_load=True) is None
+    assert plan_prefill(replace(query, placement=replace(large, chunk_tokens=0)), may_load=True)
 
 
 @pytest.mark.parametrize(
