@@ -82,14 +82,12 @@ def _choose_chunk(query: PlanQuery, search: Search) -> Preview:
         return usual
     if any(query.topology.by_id[node].prefill_chunk_tokens != PREFILL_CHUNK_TOKENS for node in best.placement.node_ids):
         return usual
-    for tokens in (LARGEST_CHUNK_TOKENS, LARGEST_CHUNK_TOKENS // 2):
+    for tokens in (LARGEST_CHUNK_TOKENS, LARGEST_CHUNK_TOKENS // 2, LARGEST_CHUNK_TOKENS // 4):
         if best.placement.chunk_tokens >= tokens:
             break
         roomy = search(replace(query, prefill_chunk_tokens=tokens))
-        gains = roomy.plans and roomy.plans[0].placement.chunk_tokens > max(
-            PREFILL_CHUNK_TOKENS, best.placement.chunk_tokens
-        )
-        if gains and is_head_worth_it(roomy.plans[0], best):
+        uses_room = roomy.plans and roomy.plans[0].placement.chunk_tokens >= tokens
+        if uses_room and is_head_worth_it(roomy.plans[0], best):
             return roomy
     return usual
 

@@ -35,7 +35,8 @@ def with_options(path: str, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_every_option_is_tried():
-    assert {*SAME_NAMES, *OTHERS, "ignore_eos"} == set(SamplingOptions.model_fields)
+    """`test_thinking_budget.py` tries the budget, which no sampler gets."""
+    assert {*SAME_NAMES, *OTHERS, "ignore_eos", "thinking_budget"} == set(SamplingOptions.model_fields)
 
 
 async def test_every_protocol_honours_a_sampling_option_or_refuses_it_by_name(tmp_path: Path):
