@@ -113,15 +113,16 @@ def ps(
     awaited, extras = loaded.get("waiting_for", []), loaded.get("extra_ids", ())
     named = {each["node_id"]: each for each in awaited} | nodes
     for each in instances:
+        name = mesh_names(url, api_key).name_of_id(each["model_id"])
         state = waiting_text(each["model_id"], awaited) or _state(each)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)
         size = sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])
         table.add_row(
-            each["model_id"],
+            name,
             format_bytes(size) if size or nodes else "-",  # a guest sees neither
             printable("; ".join(dict.fromkeys(processors))),
-            str(usable_context(url, api_key, each["model_id"]) or "-"),
+            str(usable_context(url, api_key, name) or "-"),
             "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
             state + (", extra" if each["instance_id"] in extras else ", pinned" if each["model_id"] in pinned else ""),
             route(each, named),

@@ -45,13 +45,12 @@ def unload(
     from meshinfer.api.model_names import ModelNames
     from meshinfer.cli.model_choice import meant_among, whole_model
     from meshinfer.models.catalogue import is_alias
-    from meshinfer.models.lineage import shared_id
 
     url = agent_url(api, home, updates=False)  # a restart would unload the other models too
     instances = get(url, api_key, "/instance")["instances"]
     loaded = [each["model_id"] for each in instances]
-    if model not in loaded or model in map(shared_id, loaded):  # a namesake may have the name here
-        names = mesh_names(url, api_key, loaded)
+    names = mesh_names(url, api_key, loaded)
+    if model not in loaded or names.id_here(model) != model:  # a namesake may have the name here
         # An alias means its loaded form, and `llama3.2` its loaded size.
         among_loaded = ModelNames(loaded, names.records)
         meant = among_loaded.exact(model) if is_alias(model) and model not in names.held else None
@@ -62,7 +61,7 @@ def unload(
         for each in instances
         if each["model_id"] == model and instance in {None, each["instance_id"]}
     ]
-    if not found and instance is None and _forget_load(url, api_key, model):
+    if not found and instance is None and _forget_load(url, api_key, names.name_of_id(model)):
         err.print(f"{model} is not loaded, and will not be loaded again at a restart.")
         if as_json:
             print_json([])

@@ -194,7 +194,7 @@ def test_unload_deletes_only_instances_of_the_model(agent: ScriptedAgent):
     result = CliRunner().invoke(app, ["unload", "tiny", "--api", agent.url])
 
     assert result.exit_code == 0, result.stderr
-    assert [path for path, _ in agent.asked] == ["/instance", "/instance/abc"]
+    assert [path for path, _ in agent.asked] == ["/instance", "/models", "/instance/abc"]
     assert "1.0 MiB" in result.stderr
 
 

@@ -96,6 +96,19 @@ def test_list_shows_only_models_at_hand(mesh: ScriptedAgent):
     assert [row["where"] for row in json.loads(command(mesh, "ls", "Y-2", "--json").stdout)] == [["ada"]]
 
 
+def test_stop_leaves_another_laptops_namesake_loaded(mesh: ScriptedAgent):
+    meanings = {"tiny-2": "tiny-2-bbbbbb", "tiny-2-aaaaaa": "tiny-2"}
+    names = [{"kind": "namesake", "key": key, "model_id": model_id} for key, model_id in meanings.items()]
+    mesh.says("/models", {"models": [{"model_id": each} for each in meanings.values()], "names": names})
+    assert "tiny-2-aaaaaa" in command(mesh, "ps").stdout
+    assert command(mesh, "stop", "tiny-2").stderr == "tiny-2-bbbbbb is not loaded.\n"
+    assert command(mesh, "stop", "tiny-2-aaaaaa").stderr.startswith("Unloaded")
+
+    mesh.says("/instance", {"instances": []})
+    mesh.says("/loads/tiny-2", {"forgotten": True})
+    assert "will not be loaded again" in command(mesh, "stop", "tiny-2-aaaaaa").stderr
+
+
 def test_stop_takes_a_part_but_not_the_name_of_another_model(mesh: ScriptedAgent):
     idle = command(mesh, "stop", "tiny")
     assert (idle.exit_code, idle.stderr) == (0, "tiny is not loaded.\n")
