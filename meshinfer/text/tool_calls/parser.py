@@ -29,6 +29,7 @@ Definitions = Sequence[Mapping[str, Any]]
 
 _NAME = re.compile(r"""[^\n<>"'\[\]{}`]*""")
 _PYTHON_NAME, _TAG_NAME, _REST = re.compile(r"[\w.-]*"), re.compile(r"[\w-]*"), re.compile("(?s).*")
+_RESULT_TAG = re.compile("response|result|output")
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function"), ("arguments", "parameters", "args", "input")
 _ID_KEYS = ("id", "tool_call_id", "type")
 _NAMESPACE = "functions."
@@ -133,18 +134,18 @@ class CallScanner:
         is_allowed = not schema or key in schema.properties or schema.node.get("additionalProperties")
         return "" if is_allowed else key
 
-    def _repair_arguments(self) -> None:
-        def written() -> dict[str, Any]:
-            return json.loads(f"{''.join(self._arguments) or '{'}}}")
+    def _written(self) -> dict[str, Any]:
+        return json.loads(f"{''.join(self._arguments) or '{'}}}")
 
+    def _repair_arguments(self) -> None:
         schema = self._schemas.get(self._name) or ValueSchema()
-        if (key := self._wrapper()) and len(outer := written()) == 1:
+        if (key := self._wrapper()) and len(outer := self._written()) == 1:
             inner = arguments_text(outer[key]) if outer[key] not in (None, "") else None
             if inner and json.loads(inner).keys() <= schema.properties.keys():
                 self._arguments = []
                 self._write_whole(inner)
         if self._name in self._strict:  # such a schema spells an optional argument as required and nullable
-            given = written()
+            given = self._written()
             for key, member in schema.properties.items():
                 if key not in given and schema.requires(key) and member.kinds != ALL_KINDS and member.allows(None):
                     self._write(f"{', ' if self._arguments else ''}{as_json(key)}: null")
@@ -198,8 +199,9 @@ class CallScanner:
         for stem in form.tag_stems:
             if (yield from cursor.markup(bracket + stem)):
                 yield from cursor.take(" ")
-                yield from cursor.run(_TAG_NAME)
-                if (yield from cursor.take(">")) and cursor.slice(start, cursor.position).strip() not in inner:
+                name = yield from cursor.run(_TAG_NAME)
+                is_tag = not _RESULT_TAG.search(name) and (yield from cursor.take(">"))
+                if is_tag and cursor.slice(start, cursor.position).strip() not in inner:
                     return True
             cursor.position = start
         return False
@@ -350,7 +352,9 @@ class CallScanner:
 
     def _expect_end(self) -> Scan[None]:
         """JSON without a start marker is a call if the end marker follows, or if it is the whole completion."""
-        cursor = self._cursor
+        cursor, given = self._cursor, self._written()
+        if given.get("type") == "object" and "properties" in given.keys() - self._schemas[self._name].properties.keys():
+            raise Malformed  # the model quotes the function's definition
         while (yield from cursor.markup(",")) or (yield from cursor.after_space()) == "{":
             yield from Literals(cursor).value(lambda _: None)
         yield from cursor.markup("]")

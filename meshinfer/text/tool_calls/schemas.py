@@ -74,7 +74,10 @@ class ValueSchema:
     def member(self, key: str) -> ValueSchema:
         """The schema of an object's member, declared or not."""
         if key in self.properties:
-            return self.properties[key]
+            # In a union such as `Point | dict`, the dictionary allows other types for the same key.
+            free = (choice.node for choice in self._of_kind("object") if "properties" not in choice.node)
+            values = [node.get("additionalProperties", True) for node in free]
+            return self._union([self.properties[key].node, *values]) if values else self.properties[key]
         others: list[Any] = []
         for choice in self._of_kind("object"):
             others += _field(choice.node, "patternProperties", dict).values()

@@ -93,7 +93,8 @@ class TaggedArguments:
     def _has_overrun(self, text: str, missing: Collection[str]) -> bool:
         """Whether a value has gone on past its closing tag, into the next parameter or call, because of a damaged tag."""
         form = self._form
-        value, _, rest = text.partition(form.after_value.strip())
+        # A tag before a quote belongs to source code.
+        value, rest, *_ = *re.split(rf"""{re.escape(form.after_value.strip())}(?!["'`])""", text, maxsplit=1), ""
         if not rest or form.opening_tag in value:
             return False
         tag = _DAMAGED_HEAD.match(rest[:160])

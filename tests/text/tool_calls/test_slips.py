@@ -96,6 +96,9 @@ def test_no_missing_or_misspelt_tag_changes_an_argument(form: CallFormat) -> Non
         (LLAMA, "[1] f(x) is {a}"),
         (COMMON_FORMAT, f"{OBJECT} would call it."),
         (COMMON_FORMAT, "[f(x)] is <toolbar> a <function> list"),
+        (COMMON_FORMAT, json.dumps(TOOLS[0]["function"])),
+        (QWEN, f"I have:\n<tools>\n{json.dumps(TOOLS[0]['function'])}\n</tools>"),
+        (COMMON_FORMAT, f"<tool_response>\n{OBJECT}\n</tool_response>"),
         (GEMMA, "<|tool_call>call:f{city:Rome days:2}<tool_call|>"),
         (GEMMA, "<|tool_call>call:f{city:Rome, note: old}<tool_call|>"),
         (QWEN, call(QWEN, {"city": "a = '<parameter=days>'"})),
@@ -104,6 +107,12 @@ def test_no_missing_or_misspelt_tag_changes_an_argument(form: CallFormat) -> Non
 )
 def test_nothing_is_guessed(form: CallFormat, text: str) -> None:
     assert read(form, text, TOOLS) == Read(text)
+
+
+def test_valid_arguments_are_not_taken_for_slips() -> None:
+    tools = tools_with(code=TEXT, trip={"anyOf": [TOOLS[0]["function"]["parameters"], {"type": "object"}]})
+    for value in ({"code": 'end = "</parameter>"\nstart = "<parameter=code>"'}, {"trip": {"days": "2"}}):
+        assert read(QWEN, call(QWEN, value), tools).calls == [value]
 
 
 def test_a_call_without_arguments_may_close_itself() -> None:
