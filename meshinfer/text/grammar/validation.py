@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 
 _REFERENCE = re.compile(r'"\$(?:ref|dynamicRef)": "([^"]*)')
+_ANNOTATIONS = ("$schema", "$comment", "title", "description", "examples", "deprecated", "readOnly", "writeOnly")
+"""They constrain nothing, so a wrong type in them must not make a schema invalid."""
 _CHECK_SECONDS = 10.0
 """For the child process, which usually takes 0.2 s."""
 
@@ -80,7 +82,10 @@ def _standard(source: str) -> dict[str, Any]:
     """The schema in draft 2020-12. Clients mix that with earlier drafts and OpenAPI 3.0, whatever `$schema` says."""
     schema = parse_schema(source)
     for part in list(subschemas(schema)):
-        part.pop("$schema", None)
+        for keyword, value in list(part.items()):
+            is_pointer = keyword == "$id" and str(value).startswith("#")  # as generators for draft 7 write
+            if keyword in _ANNOTATIONS or is_pointer or (value is None and keyword != "const"):
+                del part[keyword]
         if isinstance(part.get("pattern"), str):
             part["pattern"] = portable(part["pattern"])
         if isinstance(part.get("items"), list):

@@ -36,6 +36,14 @@ def test_the_rest_is_enforced_and_the_keyword_checked(part: Any, valid: Any, inv
     assert "/pattern" in violation(json.dumps(schema), json.dumps({"pattern": invalid, "n": 3}))
 
 
+@pytest.mark.parametrize("extra", [{"description": None}, {"examples": "a"}, {"$id": "#/a"}, {"required": None}])
+def test_a_keyword_that_constrains_nothing_may_be_invalid(extra: Any):
+    source = json.dumps({"properties": {"title": {"type": "string", **extra}}, "additionalProperties": False})
+    require_checkable(source, "f")
+    assert not violation(source, '{"title": "a"}')
+    assert violation(source, '{"title": 1}')
+
+
 def test_a_reference_reads_no_file_and_costs_only_itself(tmp_path: Path):
     (file := tmp_path / "schema.json").write_text("false", encoding="utf-8")
     source = json.dumps({"properties": {"a": {"$ref": file.as_uri()}, "b": {"type": "string", "nullable": True}}})
