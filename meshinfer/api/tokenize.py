@@ -155,7 +155,7 @@ def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide, own: Mod
         what = f"'{image.param}' is an image, which has no token ids"
         raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
     ask = with_defaults(ask, own, given_parameters(fields))
-    return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS)[0].token_ids
+    return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS, cache_salt=None)[0].token_ids
 
 
 def _piece(token_id: int, model: TextSide) -> _Piece:
