@@ -98,6 +98,7 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
     monkeypatch.setattr(RandomStage, "decode", decode)
     monkeypatch.setattr(RandomStage, "prefill", prefill)
     monkeypatch.setattr(Platform, "timer", lambda _: clock.seconds)
+    monkeypatch.setattr("meshinfer.engine.mlx.speed.waited_seconds", lambda: 0.0)  # real load would discard runs
     shape = SMALL.with_recurrences(["delta"])
     (measured,) = measure_speeds([("q4g32", shape)], platform, seconds=5.0, now=lambda: clock.seconds)
     assert measured.samples > 1
