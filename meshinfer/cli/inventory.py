@@ -112,8 +112,8 @@ def ps(
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
     awaited, extras = loaded.get("waiting_for", []), loaded.get("extra_ids", ())
     named = {each["node_id"]: each for each in awaited} | nodes
-    for each in instances:
-        name = mesh_names(url, api_key).name_of_id(each["model_id"])
+    names = map(mesh_names(url, api_key).name_of_id, (each["model_id"] for each in instances)) if instances else ()
+    for each, name in zip(instances, names, strict=True):
         state = waiting_text(each["model_id"], awaited) or _state(each)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)

@@ -30,7 +30,7 @@ CHUNK_SHARE = 2
 """While others decode, all chunks in flight together have at most 1/CHUNK_SHARE of the largest size. A higher value shortens
 the gaps between tokens, and makes prefill less efficient."""
 _ALONE_WORK, _SHARED_WORK = 8, 4
-"""The least time of a chunk's tokens, in fixed parts. After rounding, the fixed part is at most a fifth, or a third."""
+"""A chunk's tokens should take this many times its fixed part. Rounding to a power of two may halve that."""
 _FIT_RATIO = 4
 """Two chunks must differ in size by this factor for their times to give the fixed part."""
 

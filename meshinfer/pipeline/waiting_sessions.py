@@ -54,7 +54,7 @@ class ScheduledSession:
     """The positions at which the stages take snapshots of it. Set when it is admitted."""
     phase: SessionPhase = "waiting"
     leaders: dict[int, int] = field(default_factory=dict[int, int], kw_only=True)
-    """The older sessions that compute the start of its prompt, by number, with the length of that."""
+    """The length of its common prefix with each older session that computes one, by session number."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """What it needs of the KV pool, with `held_tokens` in its cache."""

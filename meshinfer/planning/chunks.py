@@ -1,8 +1,8 @@
 """The largest prefill chunk of a placement, and what a chunk costs. Pure.
 
 Every chunk reads its stage's weights once. For a mixture of experts, that takes as long as computing hundreds of tokens, or
-thousands if the experts are uploaded from the RAM to a GPU. Such placements reserve memory for larger chunks. It is the first
-that they give up, so chunks never make a placement impossible.
+thousands if the experts are uploaded from the RAM to a GPU. Such placements reserve memory for larger chunks. They give up
+that memory first, so chunks never make a placement impossible.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ def _choose_chunk(query: PlanQuery, search: Search) -> Preview:
             break
         roomy = search(replace(query, prefill_chunk_tokens=tokens))
         uses_room = roomy.plans and roomy.plans[0].placement.chunk_tokens >= tokens
-        if uses_room and is_head_worth_it(roomy.plans[0], best):
+        if uses_room and is_head_worth_it(roomy.plans[0], best):  # large chunks may cost as much as an MTP head
             return roomy
     return usual
 

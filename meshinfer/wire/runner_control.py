@@ -36,7 +36,7 @@ class StepsInFlight:
     chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """The most `NodeCard.gpu_interruptions` among the seats."""
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
-    """Of all stages together. The first steps after idling may have to page them in."""
+    """The weights of all stages. The first steps after idling may have to page them in."""
     chunk_cost: ChunkCost = field(default_factory=ChunkCost, kw_only=True)
 
 
@@ -74,7 +74,7 @@ class LoadSeat:
     is_standby: bool = False
     """No channels will be opened before a `Rebind`. The runner warms up meanwhile."""
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
-    """Of its stage, with all tensor ranks."""
+    """The weights of its stage, with all tensor ranks."""
 
     @property
     def chunk_tokens(self) -> int:
