@@ -45,6 +45,7 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_timeout import paging_seconds
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
+from meshinfer.topology.speculation import NO_ROLLBACK, SWITCHED_OFF, SpeculationReport
 from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
@@ -100,9 +101,8 @@ class Scheduler:
             self._in_flight.chunk_cost,
         )
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
-        speculates = stepper.can_speculate and all_can_drop
-        if stepper.draft and not speculates:
-            log.warning("the draft model is not used: some stage cannot drop rejected draft tokens; update all nodes")
+        speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
+        self._obstacle = "" if speculates else NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self.drafts = _draft_source(load, stepper) if speculates else DraftSource()
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
@@ -137,6 +137,10 @@ class Scheduler:
     def micro_batches(self) -> int:
         """Number of micro-batches with sessions."""
         return self._batches.in_use
+
+    @property
+    def speculation(self) -> SpeculationReport:
+        return SpeculationReport(obstacle=self._obstacle)
 
     @property
     def has_work(self) -> bool:

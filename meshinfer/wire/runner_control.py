@@ -38,6 +38,8 @@ class StepsInFlight:
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """The weights of all stages. The first steps after idling may have to page them in."""
     chunk_cost: ChunkCost = field(default_factory=ChunkCost, kw_only=True)
+    speculates: bool = field(default=True, kw_only=True)
+    """False if a node of the instance has switched speculative decoding off."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,30 @@
+"""What an instance's first stage reports about speculative decoding."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import at_least, sized
+
+SWITCHED_OFF = "switched_off"
+NO_ROLLBACK = "no_rollback"
+"""Some stage cannot drop rejected draft tokens."""
+NOT_LOADED = "not_loaded"
+"""The placement's draft model could not be loaded."""
+NOT_FASTER = "not_faster"
+"""The draft model or MTP head pauses, because it cost more time than it saved."""
+SEVERAL_SESSIONS = "several_sessions"
+"""A draft model or MTP head serves only a session that runs alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class SpeculationReport:
+    """Numbers of draft tokens in this epoch. `model` is the draft model or the MTP head."""
+
+    lookup_proposed: Annotated[int, at_least(0)] = 0
+    lookup_accepted: Annotated[int, at_least(0)] = 0
+    model_proposed: Annotated[int, at_least(0)] = 0
+    model_accepted: Annotated[int, at_least(0)] = 0
+    obstacle: Annotated[str, sized(0, 32)] = ""
+    """One of the constants above, or empty. Later releases may add others."""
