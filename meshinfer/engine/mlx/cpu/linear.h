@@ -36,6 +36,7 @@ class FewInputs {
     if (w.blocks != Blocks::none) return of_blocks_.prepare(x, count, w.columns);
     if (w.bits == 4 || w.bits == 8) of_packed_.prepare(w, x, count);
     else if (w.bits) sum_groups(w);
+    else align(w.columns);
   }
 
   // out[m * stride + r] for rows [from, to) of the weights: the share of one thread.
@@ -71,6 +72,14 @@ class FewInputs {
       weights.values = values.data(), weights.scales = scales.data(), weights.biases = biases.data();
     }
   };
+
+  // Copies the inputs to the starts of cache lines, in different cache sets.
+  void align(int columns) {
+    aligned_pitch_ = (columns + 15) / 16 * 16 + 80;
+    copies_.resize((size_t)count_ * aligned_pitch_ + 16);
+    aligned_ = (float*)(((uintptr_t)copies_.data() + 63) & ~(uintptr_t)63);
+    for (int m = 0; m < count_; ++m) std::copy_n(rows_[m], columns, aligned_ + m * aligned_pitch_);
+  }
 
   // The sum of the inputs of each group: what a group's bias is multiplied with.
   void sum_groups(const Weights& w) {
@@ -118,36 +127,51 @@ class FewInputs {
   // With neighbouring rows, which end soon, decode takes 1.5 times as long, whatever is fetched by instructions.
   template <Format F>
   void plain_rows(const Weights& w, int rows, float* out, int64_t stride) const {
-    constexpr int WITH_FOUR = VECTOR_REGISTERS == 32 ? R : R / 2;  // rows whose sums with four inputs fit the registers
-    const int part = rows / R;
-    for (int r = 0; r < part; ++r) {
-      int m = 0;
-      for (; m + 4 <= count_; m += 4)
-        for (int first = 0; first < R; first += WITH_FOUR) plain_tile<F, 4, WITH_FOUR>(w, r + first * part, part, m, out, stride);
-      for (; m + 2 <= count_; m += 2) plain_tile<F, 2, R>(w, r, part, m, out, stride);
-      for (; m < count_; ++m) plain_tile<F, 1, R>(w, r, part, m, out, stride);
-    }
+    constexpr int MOST_IN_TILE = VECTOR_REGISTERS == 32 ? 4 : 3;  // inputs whose sums with R rows fit the registers
+    const int part = rows / R, tiles = (count_ + MOST_IN_TILE - 1) / MOST_IN_TILE;
+    for (int r = 0; r < part; ++r)
+      for (int tile = 0, m = 0; tile < tiles; ++tile) {
+        const int inputs = (count_ - m) / (tiles - tile);
+        const auto multiply = inputs == 1   ? &FewInputs::plain_tile<F, 1, R>
+                              : inputs == 2 ? &FewInputs::plain_tile<F, 2, R>
+                              : inputs == 3 ? &FewInputs::plain_tile<F, 3, R>
+                                            : &FewInputs::plain_tile<F, MOST_IN_TILE, R>;
+        (this->*multiply)(w, r, part, m, out, stride, tile, tiles);
+        m += inputs;
+      }
     for (int r = R * part; r < rows; ++r)
-      for (int m = 0; m < count_; ++m) plain_tile<F, 1, 1>(w, r, 1, m, out, stride);
+      for (int m = 0; m < count_; ++m) plain_tile<F, 1, 1>(w, r, 1, m, out, stride, 0, 1);
   }
 
-  // M inputs, from the m0-th on, times the rows `row`, `row + part` and so on.
+  // M inputs, from the m0-th on, times the rows `row`, `row + part` and so on. Each of several `tiles` of inputs prefetches its
+  // share of the next rows, so that the memory is never idle.
   template <Format F, int M, int ROWS>
-  __attribute__((noinline)) void plain_tile(const Weights& w, int row, int part, int m0, float* out, int64_t stride) const {
-    constexpr int SIZE = F == Format::f32 ? 4 : 2;
+  __attribute__((noinline)) void plain_tile(const Weights& w, int row, int part, int m0, float* out, int64_t stride, int tile,
+                                            int tiles) const {
+    constexpr int SIZE = F == Format::f32 ? 4 : 2, LINE = 64 / SIZE;
     Floats total[M][ROWS] = {};
     const char* const at = w.values + row * w.pitch;
     const int64_t pitch = part * w.pitch;
-    int k = 0;
-    for (; k + W <= w.columns; k += W) {
-      Floats f[ROWS];
-      for (int r = 0; r < ROWS; ++r) f[r] = widen<F>(at + r * pitch + (int64_t)k * SIZE);
-      for (int r = 0; r < ROWS; ++r) __builtin_prefetch(at + r * pitch + (int64_t)k * SIZE + 1024);  // some 10 % faster
+    const float* const inputs = aligned_ + (int64_t)m0 * aligned_pitch_;
+    const auto add = [&](int k) __attribute__((always_inline)) {
+      Floats x[M];
       for (int m = 0; m < M; ++m) {
-        const Floats x = load(rows_[m0 + m] + k);
-        for (int r = 0; r < ROWS; ++r) total[m][r] += f[r] * x;
+        x[m] = load(inputs + m * aligned_pitch_ + k);
+        KEEP_IN_REGISTER(x[m]);
       }
+      for (int r = 0; r < ROWS; ++r) {
+        const Floats f = widen<F>(at + r * pitch + (int64_t)k * SIZE);
+        for (int m = 0; m < M; ++m) total[m][r] += f * x[m];
+      }
+    };
+    const char* ahead = at + (tiles == 1 ? 1024 : w.pitch + tile * w.pitch / tiles);
+    int k = 0;
+    for (const int step = 64 / tiles; k + LINE <= w.columns; k += LINE, ahead += step) {
+      for (int r = 0; r < ROWS; ++r) __builtin_prefetch(ahead + r * pitch);
+#pragma GCC unroll 1
+      for (int i = 0; i < LINE; i += W) add(k + i);
     }
+    for (; k + W <= w.columns; k += W) add(k);
     for (int r = 0; r < ROWS; ++r) {
       float rest[W];
       if (k < w.columns) widen(F, at + r * pitch + (int64_t)k * SIZE, rest, w.columns - k);
@@ -161,7 +185,9 @@ class FewInputs {
 
   const float* const* rows_ = nullptr;
   int count_ = 0, sums_pitch_ = 0;
-  std::vector<float> sums_;
+  std::vector<float> sums_, copies_;
+  float* aligned_ = nullptr;
+  int64_t aligned_pitch_ = 0;
   InputsOfBlocks of_blocks_;
   InputsOfPacked of_packed_;
 };
