@@ -403,6 +403,8 @@ RENAMED = {
     "models.engine_process:without_secrets": "system.processes:without_secrets",
     "serving.model_files.piece_messages:receive": "retired.processes:receive",
     "serving.model_files.piece_messages:send": "retired.processes:send",
+    "pipeline.draft_length:LEAST_GAIN": "pipeline.step_times:LEAST_GAIN",
+    "pipeline.draft_length:LEAST_MEASURED": "pipeline.step_times:LEAST_MEASURED",
     "pipeline.seat_loop:REHEARSED_TOKENS": "pipeline.seat_loop:WARM_UP_TOKENS",
     "serving.candidates:answers": "serving.placement.next_placements:satisfies",
     "serving.elected_planner:LOOK_SECONDS": "serving.placement.planner_service:RESUME_POLL_SECONDS",

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.wire.records import DraftCounts
 from meshinfer.wire.steps import CacheOperation
 
 MOST_PADDING_TOKENS = 2048
@@ -143,6 +144,8 @@ class MicroBatches:
     ) -> None:
         self._rolls_back = rolls_back
         self.lookup_budget = LookupBudget()
+        self.looked_up = self.drafted = DraftCounts()
+        """Verified tokens of prompt lookup, and of a draft model or an MTP head."""
         self._wanted_batches = micro_batches
         self._spare_tokens = spare_tokens
         self._micro_batches: list[_MicroBatch] = []
@@ -250,10 +253,14 @@ class MicroBatches:
             if row.lookup:
                 row.lookup.extend(tokens)
                 self.lookup_budget.answered(*((row.draft_tokens, len(tokens) - 1) if row.is_looked_up else (0, 0)))
+            if row.is_looked_up:
+                self.looked_up += DraftCounts(row.draft_tokens, len(tokens) - 1)
+            elif row.draft_tokens:
+                self.drafted += DraftCounts(row.draft_tokens, len(tokens) - 1)
             if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
                 row.position -= rejected
                 self._log("trim", batch.cache, rows=(rejected,))
-            row.draft_tokens = 0
+            row.draft_tokens, row.is_looked_up = 0, False
 
     # --- forward passes -------------------------------------------------------------------------
 
@@ -304,15 +311,17 @@ class MicroBatches:
             taking_turns.append(min(self._prompts, key=lambda prompt: prompt.last - prompt.position))
         return {prompt.session: range(prompt.position, prompt.last) for prompt in taking_turns}
 
-    def needs_draft(self) -> bool:
-        """Whether the next decode step can take draft tokens, and prompt lookup has none.
+    def needs_draft(self, speedup: float = 0.0) -> bool:
+        """Whether the next decode step can take a model's draft, and prompt lookup promises less than its `speedup`.
 
         Never with several sequences: drafting for one would delay the others.
         """
         if self._prompts or self.decoding != 1:
             return False
         (batch,) = self._micro_batches
-        return not batch.is_ahead and (lookup := batch.rows[0].lookup) is not None and not self._look_up(lookup)
+        if batch.is_ahead or (lookup := batch.rows[0].lookup) is None:
+            return False
+        return lookup.speedup < speedup or not self._look_up(lookup)
 
     def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[int] = ()) -> Forward:
         """The decode step of a `ready` micro-batch, with the `drafted` tokens if it `needs_draft`.
@@ -324,9 +333,9 @@ class MicroBatches:
         draft: Sequence[int] = ()
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
         if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
-            draft = self._look_up(lookup)  # only for one row: in a larger batch, each draft token slows the step
-            chosen.rows[0].is_looked_up = bool(draft)
-            draft = (draft or drafted)[: most_tokens - 1]
+            # Only for one row: in a larger batch, each draft token slows the step.
+            draft = (drafted or self._look_up(lookup))[: most_tokens - 1]
+            chosen.rows[0].is_looked_up = bool(draft) and not drafted
             chosen.rows[0].draft_tokens = len(draft)
         rows = tuple((row.session, row.position, 1 + len(draft)) for row in chosen.rows)
         tokens = [(row.token, *draft) for row in chosen.rows if row.token is not None]
@@ -415,7 +424,9 @@ class MicroBatches:
         """
         prefilled = [prompt for prompt in self._prompts if prompt.position == prompt.last]
         for prompt in prefilled:
-            lookup = PromptLookup(prompt.token_ids) if prompt.speculates else None
+            times = self.lookup_budget.times
+            times.forget_level()
+            lookup = PromptLookup(prompt.token_ids, times, lambda: self.decoding > 1) if prompt.speculates else None
             row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
             self._add_rows(self._batch_for(row, self._micro_batches), self._batch_of(prompt), [row])
             self._prompts.remove(prompt)

@@ -1,68 +1,34 @@
-"""Chooses the number of draft tokens for the next speculative step, from measured times. Pure.
+"""Chooses the number of tokens that a draft model or an MTP head drafts for the next step. Pure.
 
-A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a step
-with one token: the draft model computes k tokens, and so does every stage. After a rejection, which has the
-probability 1 - aᵏ, the next step begins with a rollback. The best k gives the most tokens per second.
+A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a plain step: the
+model drafts k tokens, and every stage verifies them (`pipeline.step_times`). The best k gives the most tokens per second.
 
-If none is better than 0, speculation pauses for a while and is then tried again: texts change.
+If none is better than 0, drafting pauses for a while and is then tried again: texts change.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Collection
+
+from meshinfer.pipeline.step_times import StepTimes
 
 MOST_DRAFTED = 8
 """Largest number of draft tokens. Beyond it, few more are accepted."""
-LEAST_GAIN = 1.03
-"""Speculation has to promise this much more speed, because measured times vary."""
-LEAST_MEASURED = 2
-"""Number of steps with one token that are measured before the first speculative step."""
-FIRST_PAUSE_TOKENS = 64
+FIRST_PAUSE_TOKENS = 16
 PAUSE_FACTOR = 4
-"""Each further pause is that much longer: the draft model has to prefill all tokens that have come meanwhile."""
+"""Each further pause is that much longer, and a new session shortens one by as much."""
+_LONGEST_PAUSE_TOKENS = 1024
+_PROVEN_STEPS = 24
+"""After this many speculative steps, a pause counts as the first again."""
 _REMEMBERED = 9
-"""Number of measured times of each kind. Their median counts."""
-_WEIGHT = 0.85
-"""Weight of earlier steps in the acceptance rate, for each step since."""
-
-
-class StepTimes:
-    """Measured times of a pipeline's decode steps, for one session that runs alone."""
-
-    def __init__(self) -> None:
-        self._plain: deque[float] = deque(maxlen=_REMEMBERED)
-        """Seconds of steps with one token."""
-        self._further: deque[float] = deque(maxlen=_REMEMBERED)
-        """Additional seconds for each further token in a step."""
-        self._rollback: deque[float] = deque(maxlen=_REMEMBERED)
-        """Additional seconds of a step that begins with a rollback."""
-
-    @property
-    def plain_seconds(self) -> float | None:
-        """The time of a step with one token; None until it is measured."""
-        return statistics.median(self._plain) if len(self._plain) >= LEAST_MEASURED else None
-
-    def observe(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
-        """A step was answered after that time."""
-        if not (draft_tokens or after_rollback):
-            self._plain.append(seconds)
-        elif not self._plain:
-            return
-        elif after_rollback and (self._further or not draft_tokens):
-            self._rollback.append(seconds - _median(self._plain) - draft_tokens * _median(self._further))
-        else:
-            self._further.append((seconds - _median(self._plain)) / draft_tokens)
-
-    def added_seconds(self, draft_tokens: int, rollbacks: float) -> float:
-        """What draft tokens add to the time of a step, with this expected number of rollbacks."""
-        return draft_tokens * _median(self._further) + rollbacks * _median(self._rollback)
-
-
-def _median(seconds: Collection[float]) -> float:
-    """0 if nothing was measured. Differences of measured times can be negative."""
-    return max(0.0, statistics.median(seconds)) if seconds else 0.0
+"""Number of measured drafting times. Their median counts."""
+_WEIGHT = 0.95
+"""Weight of earlier steps in the acceptance rate, for each step since. Rejections come in runs, which must not cause a pause."""
+_USUAL_ACCEPTANCE = 0.7
+"""SmolLM2-135M for 1.7B has 0.5 to 0.7 on prose, and 0.85 on code."""
+_TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
+"""That rate weighs as many verified tokens at the start of a session, and after a pause."""
 
 
 class DraftLength:
@@ -70,19 +36,32 @@ class DraftLength:
 
     def __init__(self) -> None:
         self._times = StepTimes()
-        self._drafted: deque[float] = deque(maxlen=_REMEMBERED)
-        """Seconds in which the draft model computes a token."""
-        self.begin()
+        self._drafted = deque([0.0], maxlen=_REMEMBERED)
+        """Seconds in which the model drafts a token. The 0 outvotes the first draft, which may compile kernels."""
+        self._next_pause, self._pause_left = FIRST_PAUSE_TOKENS, 0
+        self._steps = 0
+        """Speculative steps since the latest pause."""
+        self._position: int | None = None
+        self._assume(_TRUSTED_TOKENS)
 
     def begin(self) -> None:
-        """Another session begins."""
-        self._accepted, self._verified = 1.4, 2.0
-        self._most = 2
-        self._pause, self._paused_until = FIRST_PAUSE_TOKENS, 0
+        """Another session begins. A model that has not paid stays in doubt, or each short answer would lose some steps."""
+        self._position = None
+        self._pause_left //= PAUSE_FACTOR
+        self._times.forget_level()
+        if self._steps >= _PROVEN_STEPS:
+            self._assume(_TRUSTED_TOKENS, (_USUAL_ACCEPTANCE + self._accepted / self._verified) / 2)
+
+    @property
+    def is_pausing(self) -> bool:
+        return self._pause_left > 0
 
     def is_paused(self, position: int) -> bool:
-        """Whether speculation is paused for the session, which has `position` tokens."""
-        return position < self._paused_until
+        """Whether drafting is paused for the session, which has `position` tokens."""
+        if self._position is not None:
+            self._pause_left -= min(self._pause_left, max(0, position - self._position))
+        self._position = position
+        return self.is_pausing
 
     def step_took(self, guesses: int, seconds: float, after_rollback: bool = False) -> None:
         """A step of the session, which was alone in the pipeline, was answered after that time."""
@@ -96,22 +75,32 @@ class DraftLength:
         """Record a step's draft tokens (`guesses`) and the accepted ones (`right`). Those after a rejection do not count."""
         self._accepted = _WEIGHT * self._accepted + right
         self._verified = _WEIGHT * self._verified + min(right + 1, guesses)
-        self._most = min(MOST_DRAFTED, 2 + 2 * right)
+        self._steps += 1
+
+    def speedup(self, drafted: int | None = None) -> float:
+        """Expected of the next step: with a new draft, or with that many tokens that are `drafted` already."""
+        if drafted is None:
+            return self._best()[1]
+        return self._times.best_length([self._accepted / self._verified] * drafted)[1]
 
     def next(self, position: int) -> int:
         """The number of draft tokens for the session, which has `position` tokens. 0: none, perhaps for a while."""
-        if self.is_paused(position) or not (plain := self._times.plain_seconds):
+        if self.is_paused(position) or not self._times.plain_seconds or self._times.needs_plain_step:
             return 0
-        acceptance_rate, tokens = self._accepted / self._verified, 1.0
-        best, most = 0, LEAST_GAIN / plain
-        for count in range(1, self._most + 1):
-            tokens += acceptance_rate**count
-            added = self._times.added_seconds(count, 1 - acceptance_rate**count)
-            rate = tokens / (plain + added + count * _median(self._drafted))
-            if rate > most:
-                best, most = count, rate
-        if not best:
-            self._paused_until = position + self._pause
-            self._pause *= PAUSE_FACTOR
-            self._accepted, self._verified, self._most = 0.7, 1.0, 1
+        if not (best := self._best()[0]):
+            self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
+            self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
+            self._times = StepTimes()  # or a wrong estimate would prevent the steps that correct it
+            self._drafted.clear()
+            self._assume(_DOUBTED_TOKENS)
         return best
+
+    def _best(self) -> tuple[int, float]:
+        if not (plain := self._times.plain_seconds):
+            return 0, 1.0
+        most = min(MOST_DRAFTED, 2 + self._steps) if self._drafted else 1
+        each = statistics.median_low(self._drafted or [0.0]) / plain
+        return self._times.best_length([self._accepted / self._verified] * most, each)
+
+    def _assume(self, tokens: float, acceptance: float = _USUAL_ACCEPTANCE) -> None:
+        self._accepted, self._verified = acceptance * tokens, tokens

@@ -42,6 +42,13 @@ class HeadDrafting(DraftSource):
         self._is_in_flight = False
         """The session's step in flight has draft tokens of the head."""
 
+    @property
+    def is_pausing(self) -> bool:
+        return self._length.is_pausing
+
+    def speedup(self) -> float:
+        return self._length.speedup(len(self._proposed))
+
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
         ((session, position, count),) = control.rows
         if session != self._session:
@@ -78,7 +85,7 @@ class HeadDrafting(DraftSource):
         if all(session != self._session for session, _, _ in control.rows):
             return
         verified = control.rows[0][2] - 1
-        if self._is_in_flight and verified and control.wanted_drafts:  # a pause has reset the acceptance rate
+        if self._is_in_flight and verified and not self.is_pausing:  # a pause has reset the acceptance rate
             self._length.checked(verified, len(answer.tokens) - 1)
         self._proposed, self._is_in_flight = drafted, False
         if drafted:

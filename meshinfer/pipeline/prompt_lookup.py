@@ -1,28 +1,29 @@
 """Prompt lookup: draft tokens for speculative decoding, from an earlier passage of the same sequence. Pure.
 
-Answers often copy from their prompt: code that is edited, quotes, names. The latest tokens are looked up in the sequence, and
-what followed them there is the draft. The pipeline verifies it together with the next token in one step: on a slow link that
-takes hardly longer than a step with one token (`pipeline.last_stage`).
+Answers often copy from their prompt: code that is edited, quotes, names. The longest suffix of the sequence that has occurred
+before is looked up, and what followed it there is the draft. The pipeline verifies it together with the next token in one step
+(`pipeline.last_stage`).
 
-On ordinary text a draft is mostly rejected, and costs time. So it begins with one token and grows while it is accepted.
-If it loses time all the same, `LookupBudget` pauses it.
+A copy is seldom exact. An edit renames a variable, and a tool call's JSON escapes line breaks and quotes. So a match just
+after the place where a copy broke off is preferred, and the replacement that was made there is expected again.
+
+Every token shows whether it was the expected one, also without a draft. That gives the acceptance rate by match length, and so
+the draft's length. If drafts lose time all the same, `LookupBudget` pauses them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import cycle, islice, takewhile
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice, takewhile
 
 import numpy as np
 
-from meshinfer.pipeline.draft_length import StepTimes
+from meshinfer.pipeline.step_times import MOST_GUESSED, StepTimes
 from meshinfer.wire.images import FIRST_IMAGE_ID
 
 LOOKED_UP_TOKENS = 5
-"""A passage counts as repeated after this many equal tokens. With 3, rejected drafts make prose 3 % slower on a single CPU, and
-text that is copied takes a tenth fewer steps (`scripts/bench/speculative_decoding.py`)."""
-MOST_GUESSED = 15
-"""With the next token this is a step of 16, which takes a CPU five times as long as a step with one."""
+"""A passage counts as being copied after this many equal tokens."""
 MOST_LOSS = 0.02
 """The share of the decode time that prompt lookup may lose. With more, its pauses are shorter."""
 FREE_CREDIT_STEPS = 1.0
@@ -30,9 +31,16 @@ FREE_CREDIT_STEPS = 1.0
 MOST_CREDIT_STEPS = 16.0
 """Gains count up to this many steps. With more, it notices later that a text has changed."""
 _FOLLOWED_TOKENS = 32
-"""Repetitions are followed in this end of a prompt. The rest is searched: indexing 128,000 tokens takes 0.1 s a turn."""
-_ASSUMED_COST = 0.25
-"""Of a rejection, until steps without draft tokens and rollbacks are measured. It leads to a pause, which measures them."""
+"""Repetitions are followed in this end of a prompt. The rest is only searched: indexing 128,000 tokens takes 0.1 s a turn."""
+_MOST_REPLACED_TOKENS = 12
+"""A copy may resume this many tokens later. That covers a line number with its indentation."""
+_RESUMED_TOKENS = 3
+"""A match there counts as that much longer. With more, chance matches displace the right one."""
+_MATCH_LENGTHS = (2, 3, 4, 5, 8, 16, 32)
+_USUAL_ACCEPTANCE = (0.25, 0.4, 0.5, 0.7, 0.85, 0.93, 0.97)
+"""Of the token after a match of at least that length. A session begins with these rates."""
+_SHARED_COST = 0.3
+"""Further cost of a draft token while other sessions wait for the same stages, in steps."""
 
 
 class LookupBudget:
@@ -43,79 +51,172 @@ class LookupBudget:
     """
 
     def __init__(self) -> None:
-        self._times = StepTimes()
+        self.times = StepTimes()
         self._credit = FREE_CREDIT_STEPS
 
     @property
     def most_tokens(self) -> int:
         """The number of draft tokens that the next step may have."""
-        if self._credit < 0:
-            return 0
-        plain, each = self._times.plain_seconds, self._times.added_seconds(1, 0)
-        return 1 + int(min(self._credit * plain / each, MOST_GUESSED)) if plain and each else MOST_GUESSED
+        return next(
+            (count for count in range(MOST_GUESSED) if self.times.cost(count, 0) - 1 > self._credit), MOST_GUESSED
+        )
 
     def step_took(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
         """A step of a session that runs alone was answered after that time."""
-        self._times.observe(draft_tokens, seconds, after_rollback=after_rollback)
+        self.times.observe(draft_tokens, seconds, after_rollback=after_rollback)
 
     def answered(self, draft_tokens: int, accepted: int) -> None:
         """Account for a decode step with that many draft tokens from prompt lookup, perhaps none."""
-        plain, is_rejected = self._times.plain_seconds, accepted < draft_tokens
-        cost = self._times.added_seconds(draft_tokens, is_rejected) / plain if plain else _ASSUMED_COST * is_rejected
+        cost = self.times.cost(draft_tokens, accepted < draft_tokens) - 1
         cost = min(cost, 1 + draft_tokens)  # a slower step was an outlier, such as one that compiled a kernel
         allowance = MOST_LOSS if self._credit < FREE_CREDIT_STEPS else 0.0
         self._credit = min(MOST_CREDIT_STEPS, self._credit + allowance + accepted - cost)
 
 
-class PromptLookup:
-    """The tokens of one sequence."""
+class _SuffixMatches:
+    """All earlier occurrences of a sequence's suffixes. Matches begin with the first token that is added."""
 
     def __init__(self, token_ids: Sequence[int]) -> None:
+        self._count = len(token_ids)
+        self._ids = np.fromiter(token_ids, np.uint32, self._count)
+        self._length_at = np.zeros(self._count + 1, np.int32)
+        """By position: the length of the match that ends before it."""
+        self._ends = np.zeros(0, np.intp)
+        """Where that is not 0."""
+
+    def add(self, token_id: int) -> None:
+        if self._count == len(self._ids):
+            self._ids, self._length_at = np.pad(self._ids, (0, 1024)), np.pad(self._length_at, (0, 1024))
+        equal = np.flatnonzero(self._ids[: self._count] == token_id)
+        lengths = self._length_at[equal] + 1
+        self._length_at[self._ends] = 0
+        self._ends = equal + 1
+        self._length_at[self._ends] = lengths
+        self._ids[self._count] = token_id
+        self._count += 1
+
+    def longest(self) -> tuple[int, int]:
+        """End and length of the longest match; the latest of equal ones."""
+        ends = self._ends[::-1]
+        end = int(ends[self._length_at[ends].argmax()]) if len(ends) else 0
+        return end, int(self._length_at[end])
+
+    def longest_after(self, position: int) -> tuple[int, int]:
+        """The same for those that end shortly after `position`; the first of equal ones."""
+        near = self._length_at[position + 1 : position + 2 + _MOST_REPLACED_TOKENS]
+        return position + 1 + int(near.argmax()), int(near.max())
+
+
+class PromptLookup:
+    """The tokens of one sequence.
+
+    Args:
+        token_ids: its prompt.
+        times: of the pipeline's steps.
+        is_shared: whether other sessions decode, too.
+    """
+
+    def __init__(
+        self, token_ids: Sequence[int], times: StepTimes | None = None, is_shared: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._times, self._is_shared = times or StepTimes(), is_shared
         self._tokens = list(token_ids[:-_FOLLOWED_TOKENS])
-        self._prompt = np.fromiter(self._tokens, np.uint32, len(self._tokens))
-        self._ends: dict[int, int] = {}
-        """Where the latest passage with these tokens ends, without the end of the sequence itself. By their hash, which takes
-        less memory; a collision would only cause a rejected draft."""
+        self._matches = _SuffixMatches(self._tokens)
         self._source = 0
-        """Position of the token that is expected next; 0: no passage is being repeated."""
-        self._repeated = 0
-        """Number of tokens that have been as expected."""
+        """Position of the token that is copied next."""
+        self._matched = 0
+        """Length of the match that ends there."""
+        self._inserted: list[int] = []
+        """The rest of a replacement, which is expected before that token."""
+        self._broke_off: tuple[int, int] | None = None
+        """Where the latest copy ended, in its source and in itself, while it may resume."""
+        self._replacements: dict[int, tuple[list[int], list[int]]] = {}
+        """Tokens of a source and what a copy had instead, by the first of them."""
+        self._acceptance = list(_USUAL_ACCEPTANCE)
         self.extend(token_ids[-_FOLLOWED_TOKENS:])
+        self._acceptance, self._replacements = list(_USUAL_ACCEPTANCE), {}  # the model has not written the prompt
 
     @property
     def tokens(self) -> Sequence[int]:
         """The whole sequence."""
         return self._tokens
 
+    @property
+    def speedup(self) -> float:
+        """Expected of a step with the `guess`."""
+        return self._best_length()[1]
+
+    def guess(self) -> list[int]:
+        """The next tokens, as many as are worth verifying."""
+        return list(takewhile(lambda each: each < FIRST_IMAGE_ID, islice(self._expected(), self._best_length()[0])))
+
     def extend(self, token_ids: Sequence[int]) -> None:
         """Append tokens."""
         for token_id in token_ids:
-            self._add(token_id)
+            if self._matched:
+                self._compare(token_id)
+            self._tokens.append(token_id)
+            self._matches.add(token_id)
+            self._resume()
+            if (longest := self._matches.longest())[1] > self._matched:
+                (self._source, self._matched), self._inserted = longest, []
 
-    def _add(self, token_id: int) -> None:
-        if self._source and self._tokens[self._source] == token_id:
-            self._source += 1
-            self._repeated += 1
-        else:
-            self._source = self._repeated = 0
-        self._tokens.append(token_id)
-        latest = hash(tuple(self._tokens[-LOOKED_UP_TOKENS:]))
-        self._source = self._source or self._ends.get(latest, 0) or self._end_in_prompt()
-        self._ends[latest] = len(self._tokens)
+    def _best_length(self) -> tuple[int, float]:
+        if self._matched < _MATCH_LENGTHS[0]:
+            return 0, 1.0
+        acceptance = [self._acceptance[_match_class(self._matched + count)] for count in range(MOST_GUESSED)]
+        return self._times.best_length(acceptance, _SHARED_COST * self._is_shared(), self._times.switching_cost)
 
-    def _end_in_prompt(self) -> int:
-        """As `_ends`, for the latest tokens in the searched part of the prompt. 0: they are not there."""
-        last = LOOKED_UP_TOKENS - 1
-        starts = np.flatnonzero(self._prompt[last:] == self._tokens[-1])
-        for offset, token_id in enumerate(self._tokens[-LOOKED_UP_TOKENS:-1]):
-            starts = starts[self._prompt[starts + offset] == token_id]
-        return int(starts[-1]) + LOOKED_UP_TOKENS if len(starts) else 0
+    def _expected(self) -> Iterator[int]:
+        yield from self._inserted
+        while self._source < len(self._tokens):  # a passage that reaches the end repeats itself
+            position = self._source
+            while position < len(self._tokens):
+                position, copied = self._copy(position)
+                yield from copied
 
-    def guess(self) -> list[int]:
-        """The next tokens; none if no passage is being repeated."""
-        if not self._source:
-            return []
-        following = self._tokens[self._source : self._source + MOST_GUESSED]
-        # If the sequence ends there, the passage repeats itself, and will go on doing so.
-        text = takewhile(lambda token_id: token_id < FIRST_IMAGE_ID, cycle(following))
-        return list(islice(text, min(1 + 2 * self._repeated, MOST_GUESSED)))
+    def _copy(self, position: int) -> tuple[int, list[int]]:
+        """The source's next position, and what a copy has for the tokens up to there."""
+        token_id = self._tokens[position]
+        old, new = self._replacements.get(token_id, ([], []))
+        if old and self._tokens[position : position + len(old)] == old:
+            return position + len(old), new
+        return position + 1, [token_id]
+
+    def _compare(self, token_id: int) -> None:
+        """Follow the copy by one token, or end it."""
+        source, expected = (self._source, self._inserted) if self._inserted else self._copy(self._source)
+        is_expected = token_id == expected[0]
+        if (index := _match_class(self._matched)) >= 0:
+            weight = 0.1 * (1.1 - _USUAL_ACCEPTANCE[index])  # rare rejections need a longer average
+            self._acceptance[index] += weight * (is_expected - self._acceptance[index])
+        if is_expected:
+            self._source, self._inserted, self._matched = source, expected[1:], self._matched + 1
+            return
+        if self._matched >= LOOKED_UP_TOKENS:
+            self._broke_off = self._source, len(self._tokens)
+            if not self._inserted and expected != [self._tokens[self._source]]:
+                del self._replacements[self._tokens[self._source]]
+        self._matched, self._inserted = 0, []
+
+    def _resume(self) -> None:
+        """Continue a copy that broke off, if the latest tokens follow shortly after that place."""
+        if self._broke_off is None:
+            return
+        source, own = self._broke_off
+        end, length = self._matches.longest_after(source)
+        if length and length + _RESUMED_TOKENS > self._matched:
+            self._source, self._matched, self._inserted = end, length + _RESUMED_TOKENS, []
+        is_resumed = length >= _MATCH_LENGTHS[0]
+        if is_resumed:
+            old, new = self._tokens[source : max(source, end - length)], self._tokens[own:-length]
+            if not (old and new):  # an insertion or a deletion is known by the token after it
+                old, new = [*old, self._tokens[-length]], [*new, self._tokens[-length]]
+            if old != new:
+                self._replacements[old[0]] = old, new
+        if is_resumed or len(self._tokens) - own > _MOST_REPLACED_TOKENS:
+            self._broke_off = None
+
+
+def _match_class(length: int) -> int:
+    return bisect_right(_MATCH_LENGTHS, length) - 1

@@ -45,7 +45,14 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_timeout import paging_seconds
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
-from meshinfer.topology.speculation import NO_ROLLBACK, SWITCHED_OFF, SpeculationReport
+from meshinfer.topology.speculation import (
+    NO_ROLLBACK,
+    NOT_FASTER,
+    NOT_LOADED,
+    SEVERAL_SESSIONS,
+    SWITCHED_OFF,
+    SpeculationReport,
+)
 from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
@@ -104,6 +111,8 @@ class Scheduler:
         speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
         self._obstacle = "" if speculates else NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self.drafts = _draft_source(load, stepper) if speculates else DraftSource()
+        if speculates and placement.draft and not self.drafts.has_model:
+            self._obstacle = NOT_LOADED
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
@@ -140,7 +149,10 @@ class Scheduler:
 
     @property
     def speculation(self) -> SpeculationReport:
-        return SpeculationReport(obstacle=self._obstacle)
+        lookup, model, obstacle = self._batches.looked_up, self._batches.drafted, self._obstacle
+        if self.drafts.has_model:
+            obstacle = SEVERAL_SESSIONS if self.running > 1 else NOT_FASTER if self.drafts.is_pausing else ""
+        return SpeculationReport(lookup.proposed, lookup.accepted, model.proposed, model.accepted, obstacle)
 
     @property
     def has_work(self) -> bool:
@@ -223,7 +235,7 @@ class Scheduler:
                         self._batches.prefill(number, self._chunk_tokens(number, prompts[number], free))
                     )
                 case "decoding" if free >= len(turn):
-                    if self.drafts.has_model and self._batches.needs_draft() and (only := self._only_text()):
+                    if (only := self._only_text()) and self._batches.needs_draft(self.drafts.speedup()):
                         return ProposeDraft(number, self._running[number].record, only[1])
                     return self._decode_step(turn, free)
                 case _:
@@ -262,7 +274,8 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
-        if self.drafts.has_model and (only := self._only_text()) and self.drafts.is_behind(*only):
+        is_copying = any(pending.control.has_draft_tokens for pending in self._pending)  # the model may not be needed
+        if not is_copying and (only := self._only_text()) and self.drafts.is_behind(*only):
             self._pending.may_be_noticed_late()
             return PrefillDraft(*only)
         _, since, allowed = self._pending.oldest_due()
@@ -273,13 +286,13 @@ class Scheduler:
         """Whether the decode step after `control` is likely to be issued as it is, so that a GPU may begin it now."""
         if self._admission.resuming() or control.wanted_drafts:
             return False
-        if self.drafts.has_model and (only := self._only_text()) and self.drafts.is_wanted(*only):
+        if (only := self._only_text()) and self.drafts.is_wanted(*only):
             return False
         return self._batches.may_run_ahead(control.cache)
 
     def _only_text(self) -> tuple[int, Sequence[int]] | None:
-        """`MicroBatches.only`, as a draft source reads it."""
-        only = self._batches.only
+        """`MicroBatches.only`, as a draft source reads it. None without one."""
+        only = self._batches.only if self.drafts.has_model else None
         return only and (only[0], with_placeholders(only[1], self._running[only[0]].record.images))
 
     # --- steps ----------------------------------------------------------------------------------

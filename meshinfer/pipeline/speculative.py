@@ -1,7 +1,10 @@
 """Speculative decoding with a draft model, at the first stage, for a session that runs alone.
 
-While a step is in flight, the draft model prefills what it lacks of the text: the prompt, and tokens that it did not
-draft. Once it has caught up, it drafts the number of tokens that gives the highest speed (`pipeline.draft_length`).
+While a plain step is in flight, the draft model prefills what it lacks of the text. Once it has caught up, it drafts the number
+of tokens that gives the highest speed (`pipeline.draft_length`).
+
+It sees only a window at the end of the text, so its time and memory do not grow with the context. Passages from further back
+are drafted by prompt lookup.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import Drafter, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.pending_steps import PendingStep
-from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS
+from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
 
@@ -27,12 +30,25 @@ READ_SECONDS = 0.05
 meanwhile waits longer."""
 LEAST_READ = 8
 """Fewer are prefilled together with the next draft, so that the time of steps can be measured in between."""
+_NEW_WINDOW_TOKENS = 256
+"""A window begins with this many tokens, and grows to `DRAFT_WINDOW_TOKENS`. With more, each answer waits longer for drafts."""
+_SINK_TOKENS = 4
+"""The text's first tokens stay in every window, as attention sinks."""
 
 
 class DraftSource:
     """What the scheduler needs of a model that drafts tokens. This base class stands for an instance without one."""
 
     has_model = False
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether the source has stopped drafting for a while, because that was not faster."""
+        return False
+
+    def speedup(self) -> float:
+        """Expected of the next step, if it has this source's draft."""
+        return 1.0
 
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
         """Add the source's work on other stages to a step of the only session, whose text has `known_tokens` so far."""
@@ -81,20 +97,26 @@ class Drafting(DraftSource):
         """Number of tokens that it prefills at once now."""
         self._in_flight = 0
         """Number of its draft tokens in the step in flight."""
+        self._skipped = 0
+        """Number of tokens between the attention sinks and the rest of the window."""
+
+    @property
+    def is_pausing(self) -> bool:
+        return self._length.is_pausing
+
+    def speedup(self) -> float:
+        return self._length.speedup()
 
     def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
         if self._in_flight:  # its KV cache has these draft tokens, which may be accepted
             return False
-        self._follow(session)
-        if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) < LEAST_READ:
-            return False
-        return self._draft.can_follow(tokens, MOST_DRAFTED)
+        return self.is_wanted(session, tokens) and self._draft.uncached(self._window(tokens)) >= LEAST_READ
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
         if not self.is_behind(session, tokens):
             return False
         began = time.perf_counter()
-        self._draft.prefill(tokens[:-1], self._chunk_tokens)  # the last one is needed for the first draft token
+        self._draft.prefill(self._window(tokens)[:-1], self._chunk_tokens)  # the last one gives the first draft token
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
             self._chunk_tokens = min(2 * self._chunk_tokens, MOST_READ_TOKENS)
@@ -103,25 +125,25 @@ class Drafting(DraftSource):
         return True
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
-        if self._is_alone and self.read(session, tokens):
+        generated = len(tokens) - len(record.token_ids)
+        left = record.max_new_tokens - generated
+        if left <= 1 or not self.is_wanted(session, tokens):
             return ()
-        self._follow(session)
-        if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) > READ_TOKENS:
-            return ()
-        left = record.max_new_tokens - (len(tokens) - len(record.token_ids))
-        if left <= 1 or not self._draft.can_follow(tokens, MOST_DRAFTED):
-            return ()
-        if not (most := self._length.next(len(tokens))):
+        window = self._window(tokens)
+        # Without idle time a prefill delays the answer, so it waits until the answer is long enough to repay it.
+        if self._is_alone and READ_TOKENS < self._draft.uncached(window) <= READ_TOKENS * generated:
+            self.read(session, tokens)
+        if self._draft.uncached(window) > READ_TOKENS or not (most := self._length.next(len(tokens))):
             return ()
         sampling = replace(record.sampling, top_logprobs=-1)
-        prompt_tokens = len(record.token_ids) - record.emitted
+        prompt_tokens = len(record.token_ids) - record.emitted - self._skipped
 
         def how(known: Sequence[int]) -> SampleInput:
-            return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
+            return SampleInput(sampling, len(known) - prompt_tokens, known, max(0, prompt_tokens))
 
         began = time.perf_counter()
         try:
-            drafted = self._draft.propose(tokens, min(most, left - 1), how, record.stop_token_ids)
+            drafted = self._draft.propose(window, min(most, left - 1), how, record.stop_token_ids)
         except MeshinferError:
             self._length.checked(1, 0)
             return ()
@@ -132,7 +154,9 @@ class Drafting(DraftSource):
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
         self._follow(session)
-        return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
+        if self._length.is_paused(len(tokens)):
+            return False
+        return self._in_flight > 0 or self._slide(tokens)
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
         if step.is_decode:
@@ -146,8 +170,23 @@ class Drafting(DraftSource):
         if seconds is not None:
             self._length.step_took(guesses, seconds, after_rollback)
 
+    def _window(self, tokens: Sequence[int]) -> list[int]:
+        return [*tokens[:_SINK_TOKENS], *tokens[_SINK_TOKENS + self._skipped :]]
+
+    def _slide(self, tokens: Sequence[int]) -> bool:
+        """Begin a new window if this one is full, or far behind. Returns whether the draft model can follow it."""
+        if len(tokens) - self._skipped + MOST_DRAFTED <= DRAFT_WINDOW_TOKENS:
+            window = self._window(tokens)
+            if self._draft.uncached(window) <= 1.5 * _NEW_WINDOW_TOKENS and self._draft.can_follow(
+                window, MOST_DRAFTED
+            ):
+                return True
+        self._skipped = max(0, len(tokens) - _NEW_WINDOW_TOKENS)
+        self._draft.forget()
+        return self._draft.can_follow(self._window(tokens), MOST_DRAFTED)
+
     def _follow(self, session: int) -> None:
         if session != self._session:
-            self._session = session
+            self._session, self._skipped = session, 0
             self._draft.forget()
             self._length.begin()

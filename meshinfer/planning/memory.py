@@ -39,6 +39,7 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
 
+DRAFT_WINDOW_TOKENS = 2048
 DRAFT_CHUNK_TOKENS = 256
 """The most tokens that a draft model prefills at once. Its sliding windows hold that many more."""
 

@@ -242,7 +242,8 @@ def test_a_slow_rollback_pauses_the_draft_model():
         length = DraftLength()
         for draft_tokens, seconds in ((0, 1.0), (0, 1.0), (2, 1.2)):
             length.step_took(draft_tokens, seconds)
-        length.step_took(0, 1.0 + rollback, after_rollback=True)
+        for is_rolled_back in (True, True, False) * 8:
+            length.step_took(2, 1.2 + rollback * is_rolled_back, after_rollback=is_rolled_back)
         return length.next(10)
 
     assert (drafts(0.05), drafts(3.0)) == (2, 0)

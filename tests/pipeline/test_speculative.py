@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshinfer.pipeline.prompt_lookup import LOOKED_UP_TOKENS, MOST_GUESSED, PromptLookup
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.pipeline.step_timeout import StepTimeout
 from meshinfer.wire.records import OpenSession, Sampling
 from tests import slow_except
@@ -62,19 +62,6 @@ def test_sessions_that_join_meanwhile_and_losses(monkeypatch: pytest.MonkeyPatch
         assert pipeline.run(records) == answers
         assert guessed(pipeline)
         pipeline.assert_free()
-
-
-def test_lookup():
-    passage = list(range(10, 40))
-    lookup = PromptLookup([*passage, 1, 2, *passage[: LOOKED_UP_TOKENS - 1]])
-    assert lookup.guess() == []
-    for place in range(LOOKED_UP_TOKENS - 1, 30):
-        lookup.extend([passage[place]])
-        following = [*passage, 1, 2, *passage][place + 1 :]
-        assert lookup.guess() == following[: min(1 + 2 * (place + 1 - LOOKED_UP_TOKENS), MOST_GUESSED)]
-    lookup.extend([5])
-    assert lookup.guess() == []
-    assert PromptLookup([7] * 8).guess() == [7] * 5
 
 
 def test_steps_with_guesses_may_take_as_long_as_reading_them(monkeypatch: pytest.MonkeyPatch):

@@ -18,7 +18,7 @@ from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.pipeline.prefix_cache import shared_length
-from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS
+from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.topology.kv_format import KvFormat
 
 
@@ -101,7 +101,9 @@ class LlamaDraftModel:
         return known[len(tokens) :]
 
     def _cells(self, context_tokens: int) -> int:
-        return min(context_tokens, lc.llama_model_n_ctx_train(self._layers.model) or context_tokens)
+        return min(
+            context_tokens, DRAFT_WINDOW_TOKENS, lc.llama_model_n_ctx_train(self._layers.model) or context_tokens
+        )
 
     def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Array:
         ids = np.array([tokens], np.int32)

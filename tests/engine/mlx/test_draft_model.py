@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from typing import Any
 
 import pytest
 from mlx import nn
@@ -12,7 +13,7 @@ from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.pipeline import speculative as drafting
-from meshinfer.pipeline.draft_length import LEAST_MEASURED, MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 from tests import slow_except
@@ -79,46 +80,25 @@ def test_a_draft_that_is_always_wrong_is_hardly_asked():
     assert guesses(pipeline) < 50
 
 
-def simulated(
-    share: float, draft_seconds: float, further_seconds: float = 0.1, tokens: int = 1000
-) -> tuple[float, int]:
-    """(Speed compared with that without a draft model, number of guesses) if each guess is right with this probability.
+@pytest.mark.parametrize("sampling", [GREEDY, PENALISED], ids=["greedy", "penalised"])
+def test_it_sees_a_window_of_a_long_text(sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    monkeypatch.setattr(drafting, "DRAFT_WINDOW_TOKENS", 40)
+    monkeypatch.setattr(drafting, "_NEW_WINDOW_TOKENS", 16)
+    record = wanted(1, random.Random(1).choices(range(VOCABULARY), k=100), 50, sampling)
+    (answer,) = FragilePipeline("llama").run([record])
+    text, lengths, propose = [*record.token_ids, *answer], [], DraftModel.propose
 
-    A step with one token takes a second.
-    """
-    length, rng = DraftLength(), random.Random(1)
-    position, seconds, guessed = 0, 0.0, 0
-    while position < tokens:
-        count = length.next(position)
-        right = next((n for n in range(count) if rng.random() >= share), count)
-        step = 1 + further_seconds * count
-        if count:
-            length.drafted(count, draft_seconds * count)
-            length.checked(count, right)
-        length.step_took(count, step)
-        position += 1 + right
-        seconds += step + draft_seconds * count
-        guessed += count
-    return position / seconds, guessed
+    def watched(self: DraftModel, window: list[int], most: int, how: Any, stops: Any) -> list[int]:
+        end = 100 + how(window).index  # the index gives the model's random numbers
+        assert window == text[:4] + text[end - len(window) + 4 : end]
+        lengths.append(len(window) + most)
+        return propose(self, window, most, how, stops)
 
-
-def test_length_follows_what_pays():
-    assert simulated(0.0, 0.1)[0] > 0.98
-    assert simulated(0.5, 2.0)[1] == 2, "it is slower than the model, and one step tells"
-    assert simulated(0.7, 0.05)[0] > 1.6
-    assert simulated(1.0, 0.05)[0] > 4
-
-
-def test_guesses_begin_when_steps_were_measured():
-    length = DraftLength()
-    for _ in range(LEAST_MEASURED):
-        assert length.next(10) == 0
-        assert not length.is_paused(10)
-        length.step_took(0, 1.0)
-    assert length.next(10) == 2
-    for _ in range(8):
-        length.checked(length.next(10), length.next(10))
-    assert length.next(10) == MOST_DRAFTED
+    monkeypatch.setattr(DraftModel, "propose", watched)
+    assert drafted_by(sharp_model("llama")).run([record]) == [answer]
+    assert max(lengths) <= 40
+    assert lengths != sorted(lengths), "it has slid"
 
 
 @pytest.mark.slow  # starts two processes

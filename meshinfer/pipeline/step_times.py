@@ -1,0 +1,133 @@
+"""What draft tokens add to the time of a decode step, and the draft length that is fastest. Pure.
+
+The cost is not linear. A dense model verifies a few tokens almost for free; a mixture of experts reads further experts for
+each. And the time of all steps changes with the context and the laptops' load. A Kalman filter separates these:
+
+    log(seconds) = level + cost of this draft length + cost of a rollback + cost of returning to plain steps
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+MOST_GUESSED = 15
+"""The longest draft. With the next token this is a step of 16, which takes a CPU four times as long as a plain one."""
+LEAST_GAIN = 1.08
+"""Speculation has to promise this much more speed, because the estimates vary."""
+LEAST_MEASURED = 2
+"""Number of plain steps that are measured before a model drafts."""
+_RETURN_STEPS = 2
+"""Plain steps that are slower after a speculative one: a CPU captures its graph again, and a GPU is not ahead."""
+_MOST_UNCOMPARED_STEPS = 128
+"""After this many steps, plain ones are measured again. That costs about 1 % of the speed."""
+_NOISE, _DRIFT = 0.12, 0.04
+"""Standard deviations of a step's time, and of the level's change in a step."""
+_OUTLIER_DEVIATIONS = 2.5
+_MEMORY = 0.998
+"""With each step the costs move back towards the prior, so that a length that once seemed slow is tried again."""
+
+_LEVEL, _ROLLBACK, _RETURN = 0, MOST_GUESSED + 1, MOST_GUESSED + 2
+"""Indices in the filter's state. The draft lengths lie between them."""
+_LENGTHS = np.arange(MOST_GUESSED + 1)
+_PRIOR = np.append(np.log1p(0.15 * _LENGTHS), (0.02, 0.0))
+_SLOPE = np.log1p(0.5 * _LENGTHS) - _PRIOR[:_ROLLBACK]
+_PRIOR_COVARIANCE = np.diag(np.append(np.zeros(_ROLLBACK), (0.2**2, 0.3**2)))
+_PRIOR_COVARIANCE[:_ROLLBACK, :_ROLLBACK] = np.outer(_SLOPE, _SLOPE) + 0.04 * np.log1p(
+    np.minimum.outer(_LENGTHS, _LENGTHS)
+)
+"""All lengths share an unknown slope, and neighbouring ones differ little."""
+
+
+class StepTimes:
+    """Measured times of a pipeline's decode steps, for one session that runs alone."""
+
+    def __init__(self) -> None:
+        self._state, self._covariance = _PRIOR.copy(), _PRIOR_COVARIANCE.copy()
+        self._factors: list[float] = np.exp(self._state).tolist()
+        self._plain_steps = self._uncompared_steps = 0
+        self._slower_steps = 0
+        """What is left of `_RETURN_STEPS`."""
+        self._delays: dict[int, float] = {}
+        """By draft length: the error of its latest step, if that was far too slow. Only a second such step counts."""
+        self._latest_length = 0
+        self.forget_level()
+
+    def forget_level(self) -> None:
+        """The next steps may take any time, as those of a session with another context."""
+        self._covariance[_LEVEL, _LEVEL] += 100.0
+        self._plain_steps = min(self._plain_steps, LEAST_MEASURED - 1)
+
+    @property
+    def plain_seconds(self) -> float | None:
+        """The time of a step with one token; None until it is measured."""
+        return self._factors[_LEVEL] if self._plain_steps >= LEAST_MEASURED else None
+
+    @property
+    def needs_plain_step(self) -> bool:
+        return self._uncompared_steps % (_MOST_UNCOMPARED_STEPS + _RETURN_STEPS + 1) >= _MOST_UNCOMPARED_STEPS
+
+    @property
+    def switching_cost(self) -> float:
+        """What interrupting plain steps costs, in steps; 0 if the latest step was speculative."""
+        return (_RETURN_STEPS - self._slower_steps) * max(0.0, self._factors[_RETURN] - 1)
+
+    def cost(self, draft_tokens: int, rollbacks: float) -> float:
+        """The time of a step with this expected number of rollbacks, in plain steps."""
+        verifying = self._factors[min(draft_tokens, MOST_GUESSED)] if draft_tokens else 1.0
+        return max(1.0, verifying) * (1 + rollbacks * max(0.0, self._factors[_ROLLBACK] - 1))
+
+    def added_seconds(self, draft_tokens: int, rollbacks: float) -> float:
+        """What draft tokens add to the time of a step, with this expected number of rollbacks."""
+        return (self.plain_seconds or 0.0) * (self.cost(draft_tokens, rollbacks) - 1)
+
+    def best_length(self, acceptance: Sequence[float], each: float = 0.0, once: float = 0.0) -> tuple[int, float]:
+        """The fastest number of draft tokens and its speedup; (0, 1) if none pays.
+
+        `acceptance` has each token's probability, given that those before it are accepted. A draft has further costs, in plain
+        steps: `each` per token, and `once`.
+        """
+        best, tokens, reached = (0, 1.0), 1.0, 1.0
+        for count, probability in enumerate(acceptance, 1):
+            reached *= probability
+            tokens += reached
+            speedup = tokens / (self.cost(count, 1 - reached) + count * each + once)
+            if speedup > max(best[1], LEAST_GAIN):
+                best = count, speedup
+        return best
+
+    def observe(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
+        """A step was answered after that time."""
+        if seconds <= 0:
+            return
+        terms = np.zeros(len(_PRIOR))
+        terms[_LEVEL] = terms[min(draft_tokens, MOST_GUESSED)] = 1
+        terms[_ROLLBACK], terms[_RETURN] = after_rollback, self._slower_steps > 0 and not draft_tokens
+        self._uncompared_steps = self._uncompared_steps + 1 if draft_tokens or self._slower_steps else 0
+        self._slower_steps = _RETURN_STEPS if draft_tokens else max(0, self._slower_steps - 1)
+        self._update(terms, math.log(seconds), draft_tokens)
+        self._factors = np.exp(self._state).tolist()
+
+    def _update(self, terms: NDArray[np.float64], measured: float, length: int) -> None:
+        state, covariance = self._state, self._covariance
+        state[1:] += (1 - _MEMORY) * (_PRIOR[1:] - state[1:])
+        covariance += (1 - _MEMORY) * (_PRIOR_COVARIANCE - covariance)
+        covariance[_LEVEL, _LEVEL] += _DRIFT**2
+        error = measured - float(terms @ state)
+        limit = _OUTLIER_DEVIATIONS * math.sqrt(covariance[_LEVEL, _LEVEL] + _NOISE**2)
+        before = self._delays.get(length) or self._delays.get(self._latest_length)
+        self._delays[length], self._latest_length = error if error > limit else 0.0, length
+        if error > limit:
+            if not before:  # a stall of the link, or a kernel that was compiled
+                return
+            error = min(before, error)
+        if abs(error) > limit:  # the load has changed, or drafts cost more than was assumed
+            covariance[_LEVEL, _LEVEL] += (error / 4 if length and error > 0 else error) ** 2
+        shared = covariance @ terms
+        gain = shared / (float(terms @ shared) + _NOISE**2)
+        state += gain * error
+        covariance -= np.outer(gain, shared)
+        self._plain_steps += not length

@@ -1,0 +1,75 @@
+"""The draft length follows what pays, also on busy laptops with a link that stalls. Times are simulated."""
+
+from __future__ import annotations
+
+import random
+import statistics
+from collections.abc import Callable
+
+import pytest
+
+from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.step_times import LEAST_MEASURED, StepTimes
+
+
+def dense(draft_tokens: int) -> float:
+    return max(1 + 0.06 * draft_tokens, 0.27 * (1 + draft_tokens))
+
+
+def speedup(acceptance: float, each: float, cost: Callable[[int], float], answer_tokens: int, seed: int) -> float:
+    """Of 1,000 tokens. `each` draft token and a step's `cost` are in plain steps. The first draft compiles kernels."""
+    length, rng = DraftLength(), random.Random(seed)
+    tokens, steps, compiling = 0, 0.0, 2.0
+    while tokens < 1000:
+        length.begin()
+        position, plain, is_rejected = 0, rng.choice((0.03, 0.1)), False
+        while position < answer_tokens:
+            count = length.next(position)
+            accepted = next((n for n in range(count) if rng.random() >= acceptance), count)
+            seconds = plain * cost(count) * rng.lognormvariate(0, 0.15) + 0.2 * (rng.random() < 0.03)
+            if count:
+                length.drafted(count, plain * each * count + compiling)
+                length.checked(count, accepted)
+                seconds, compiling = seconds + compiling, 0.0
+            length.step_took(count, seconds, is_rejected)
+            position, steps, is_rejected = position + 1 + accepted, steps + cost(count) + each * count, accepted < count
+        tokens += position
+    return tokens / steps
+
+
+@pytest.mark.parametrize("answer_tokens", [30, 1000])
+@pytest.mark.parametrize(
+    ("acceptance", "each", "cost", "least"),
+    [
+        (0.65, 0.1, dense, 1.4),
+        (0.85, 0.1, dense, 1.9),
+        (0.85, 0.05, lambda count: 1 + 0.3 * count, 1.4),
+        (0.0, 0.1, dense, 0.98),
+        (0.5, 2.0, dense, 0.96),
+        (0.7, 0.1, lambda count: 1 + count, 0.95),
+    ],
+    ids=["prose", "code", "experts", "always wrong", "slow draft model", "no batched kernels"],
+)
+def test_speed(acceptance: float, each: float, cost: Callable[[int], float], least: float, answer_tokens: int):
+    assert statistics.median(speedup(acceptance, each, cost, answer_tokens, seed) for seed in range(5)) > least
+
+
+def test_drafts_begin_when_steps_were_measured():
+    length = DraftLength()
+    for _ in range(LEAST_MEASURED):
+        assert length.next(10) == 0
+        assert not length.is_paused(10)
+        length.step_took(0, 1.0)
+    assert length.next(10) == 2
+    for _ in range(8):
+        length.checked(length.next(10), length.next(10))
+    assert length.next(10) == MOST_DRAFTED
+
+
+def test_a_longer_context_does_not_count_as_a_cost_of_drafts():
+    times = StepTimes()
+    for plain, lengths in ((0.03, (0, 0, 0, 3, 3, 15)), (0.12, (3, 3, 15))):
+        times.forget_level()
+        for count in lengths * 8:
+            times.observe(count, plain * dense(count), after_rollback=False)
+        assert [times.cost(3, 0), times.cost(15, 0)] == pytest.approx([dense(3), dense(15)], rel=0.1)
