@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields
 
 from meshinfer.pipeline.step_timeout import ColdSteps, context_factor, paging_seconds
 from meshinfer.system.memory import peak_resident_bytes, resident_bytes
+from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.wire.runner_control import Heartbeat
 
 _SMOOTHING = 0.1
@@ -51,6 +52,7 @@ class RunnerCounters:
     has_computed_nan: bool = field(default=False, kw_only=True)
     step_sessions: float = field(default=1.0, kw_only=True)
     weight_bytes: int = field(default=0, kw_only=True)
+    speculation: SpeculationReport | None = field(default=None, kw_only=True)
     _cold: ColdSteps = field(default_factory=ColdSteps, init=False)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0

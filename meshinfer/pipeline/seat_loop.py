@@ -552,6 +552,8 @@ class SeatLoop:
 
     def _count_sessions(self) -> None:
         progress = self._progress
+        # First, so that a heartbeat without sessions has the final counts.
+        progress.speculation = None if self._scheduler is None else self._scheduler.speculation
         if self._scheduler is not None:
             progress.sessions, progress.waiting = self._scheduler.running, self._scheduler.waiting
             progress.sessions += self._prefills.is_for_own_instance

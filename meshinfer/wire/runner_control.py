@@ -12,6 +12,7 @@ from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId
 from meshinfer.topology.card import Epoch
 from meshinfer.topology.placement import Placement
+from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.topology.speed import ChunkCost
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.messages import ChannelOffer, ChannelRole
@@ -271,6 +272,8 @@ class Heartbeat:
     """The part of `steps` that is not in `step_seconds`, such as prefill chunks."""
     paging_seconds: Annotated[float, finite(0)] = 0.0
     """How much longer the current step may take, because its memory may have been paged out while it idled."""
+    speculation: SpeculationReport | None = None
+    """Only on the first stage."""
 
     @property
     def timed_steps(self) -> int:

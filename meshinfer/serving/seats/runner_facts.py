@@ -8,6 +8,7 @@ from typing import Literal
 
 from meshinfer.serving.seats.load_progress import LoadMeter, LoadStep
 from meshinfer.serving.seats.runner_progress import RunnerProgress
+from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.wire.runner_control import Heartbeat, Linked, Listening, Loaded, Loading, RunnerMessage
 
 
@@ -76,6 +77,7 @@ class SeatUsage:
     """When it last had a session; before the first one, when it became ready."""
     is_used: bool = False
     """It has had a session."""
+    speculation: SpeculationReport | None = None
 
     def counted(self, beat: Heartbeat) -> SeatUsage:
         return SeatUsage(
@@ -87,6 +89,7 @@ class SeatUsage:
             peak_process_bytes=beat.peak_process_bytes,
             used_at=self.used_at,
             is_used=self.is_used,
+            speculation=beat.speculation,
         )
 
     def timed(self, beat: Heartbeat, steps_before: int, now: float) -> SeatUsage:
