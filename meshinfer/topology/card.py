@@ -20,6 +20,7 @@ from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPoo
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement, Seat
+from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.topology.speed import KindSpeed as KindSpeed  # noqa: PLC0414 - a public name of this module
 
 Count = Annotated[int, between(0, 2**63 - 1)]
@@ -79,6 +80,8 @@ class SeatReport:
     """Tokens in the KV caches of its running sessions together."""
     seconds_left: Count = 0
     """Estimated time until its layers are loaded. 0: they are, or it is unknown."""
+    speculation: SpeculationReport | None = None
+    """Only on the first stage. None for earlier releases."""
 
     @property
     def loads(self) -> bool:
@@ -101,6 +104,7 @@ class SeatReport:
             micro_batches=0,
             cached_tokens=0,
             seconds_left=0,
+            speculation=None,
             step_seconds=0.0,
             progress=round(self.progress, 1),
         )

@@ -77,6 +77,7 @@ from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy, parse_engine_choice
+from meshinfer.topology.speculation import NO_ROLLBACK, NOT_LOADED, SWITCHED_OFF
 from meshinfer.wire.messages import Place
 
 LONG_PROMPT_TOKENS = 4096
@@ -521,7 +522,18 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "error": instance.error,
         "seats": seats,
         "placement": placement_to_json(instance.placement),
+        **_speculation_field(instance),
     }
+
+
+def _speculation_field(instance: Instance) -> dict[str, Any]:
+    first, placement = instance.reports[0], instance.placement
+    if instance.state != "ready" or first is None or (report := first.speculation) is None:
+        return {}
+    sources = [] if report.obstacle in {SWITCHED_OFF, NO_ROLLBACK} else ["prompt_lookup"]
+    if sources and (placement.mtp or placement.draft) and report.obstacle != NOT_LOADED:
+        sources.append("mtp_head" if placement.mtp else "draft_model")
+    return {"speculation": {"sources": sources, **asdict(report)}}
 
 
 def instance_for_guest(instance: Instance) -> dict[str, Any]:

@@ -35,6 +35,21 @@ class SeatAnswer(TypedDict):
     error: NotRequired[str]
 
 
+class SpeculationAnswer(TypedDict):
+    """Draft tokens in this epoch; `model` is the draft model or MTP head.
+
+    `obstacle` is empty, or says why a source is missing or paused: `switched_off`, `no_rollback`, `not_loaded`,
+    `not_faster` or `several_sessions`.
+    """
+
+    sources: list[Literal["prompt_lookup", "draft_model", "mtp_head"]]
+    lookup_proposed: int
+    lookup_accepted: int
+    model_proposed: int
+    model_accepted: int
+    obstacle: str
+
+
 class InstanceAnswer(TypedDict):
     instance_id: str
     model_id: str
@@ -45,6 +60,7 @@ class InstanceAnswer(TypedDict):
     error: str
     seats: list[SeatAnswer]
     placement: Placement
+    speculation: NotRequired[SpeculationAnswer]
 
 
 class AwaitedNode(TypedDict):

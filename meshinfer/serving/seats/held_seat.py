@@ -376,6 +376,7 @@ class HeldSeat:
             peak_process_bytes=self.usage.peak_process_bytes,
             sessions=self.usage.sessions,
             micro_batches=self.usage.micro_batches,
+            speculation=self.usage.speculation,
             step_seconds=round(self.usage.step_seconds, 4),
             error=self.error,
             error_code=self.error_code,

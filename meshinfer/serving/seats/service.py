@@ -75,6 +75,9 @@ class SeatAnnouncements:
         with_progress = now >= self._announced_at + PROGRESS_SECONDS
         compared = tuple(report.substance if with_progress else _without_progress(report) for report in reports)
         has_changed = compared not in self._announced or blocked != self._blocked
+        # `ps` right after a response shows its drafts. Counters on the card cause no gossip of their own.
+        pairs = zip(reports, self._last_reports or (), strict=False)
+        counters = counters or any(not new.sessions and new.speculation != old.speculation for new, old in pairs)
         return has_changed or (counters and reports != self._last_reports)
 
     def announced(self, reports: tuple[SeatReport, ...], blocked: tuple[NodeId, ...], now: float) -> None:

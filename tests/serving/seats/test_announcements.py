@@ -5,6 +5,7 @@ from dataclasses import replace
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
 from meshinfer.serving.seats.service import PROGRESS_SECONDS, SeatAnnouncements
 from meshinfer.topology.card import SeatReport
+from meshinfer.topology.speculation import SpeculationReport
 
 LOADING = SeatReport(InstanceId("0" * 16), 1, PlacementId("p" * 16), 0, "loading", promised_bytes=9)
 
@@ -48,3 +49,11 @@ def test_change_of_blocked_paths_is_announced() -> None:
     news.announced((LOADING,), blocked, 0.01)
     assert not news.is_due((LOADING,), blocked, 9.0)
     assert news.is_due((LOADING,), (), 9.0)
+
+
+def test_draft_counts_reach_the_card_when_a_response_ends_and_cause_no_gossip() -> None:
+    ready = replace(LOADING, state="ready", speculation=SpeculationReport())
+    news, ended = news_of(ready), replace(ready, speculation=SpeculationReport(8, 5))
+    assert not news.is_due((replace(ended, sessions=1),), (), 0.01)
+    assert news.is_due((ended,), (), 0.01)
+    assert ended.substance == ready.substance
