@@ -23,6 +23,7 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.progress import load_text, waiting_text
+from meshinfer.cli.speculation import drafts_advice, drafts_text
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -97,6 +98,7 @@ def ps(
     if as_json:
         print_json(instances)
         return
+    has_drafts = any(map(drafts_text, instances))
     headings = (
         "NAME",
         "SIZE",
@@ -106,6 +108,7 @@ def ps(
         "STATE",
         "LAYERS",
         *(["INSTANCE"] if verbose else []),
+        *(["DRAFTS"] if has_drafts else []),
     )
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
     nodes = visible_nodes(url, api_key) if instances else {}
@@ -127,8 +130,11 @@ def ps(
             state + (", extra" if each["instance_id"] in extras else ", pinned" if each["model_id"] in pinned else ""),
             route(each, named),
             *([each["instance_id"]] if verbose else []),
+            *([drafts_text(each)] if has_drafts else []),
         )
     out.print(table, crop=False)
+    for advice in dict.fromkeys(filter(None, map(drafts_advice, instances))):
+        err.print(advice, style="dim", soft_wrap=True)
     if not url:
         err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Group, RenderableType
+from rich.padding import Padding
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
@@ -19,6 +20,7 @@ from meshinfer.cli.instances import cache_tokens, is_embedder
 from meshinfer.cli.mesh_texts import lost_already, lost_with, name_of, remark_lines, round_trip, short, versions
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import load_text, transfer_text, waiting_text
+from meshinfer.cli.speculation import drafts_advice, drafts_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -253,6 +255,8 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
             Text(", ".join(roles), style="dim"),
         )
     rows.append(table)
+    if drafts := drafts_text(instance):
+        rows.append(Padding.indent(Text(f"Drafts: {drafts}.\n{drafts_advice(instance)}".strip(), style="dim"), 2))
     return Group(*rows)
 
 
