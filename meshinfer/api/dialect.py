@@ -29,6 +29,7 @@ class ExactPrompt:
     random_tokens: int = 0
     guesses: bool = False
     uses_mesh: bool = False
+    ignores_eos: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,7 @@ class GenerationInput:
     sampling: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The given fields of `wire.records.Sampling`, without the seed."""
     exact_prompt: ExactPrompt | None = None
-    """Replaces `messages`. The completion then has exactly `max_new_tokens` tokens: end-of-sequence does not end it."""
+    """Replaces `messages`. The completion then has exactly `max_new_tokens` tokens, if it `ignores_eos`."""
     prompts: tuple[str | tuple[int, ...], ...] = ()
     """Texts or token ids to continue, without a chat template. They replace `messages`."""
     only_counted: bool = False

@@ -302,7 +302,7 @@ class Generation:
                 model_id=ask.model_id,
                 prompt_ids=prompt.token_ids,
                 max_new_tokens=min(ask.max_new_tokens or available, available),
-                stop_token_ids=() if exact_output else stop_token_ids,
+                stop_token_ids=() if ask.exact_prompt and ask.exact_prompt.ignores_eos else stop_token_ids,
                 sampling=Sampling(seed=answer_seed, **sampling),
                 grammar=prompt.grammar,
                 workload=workload,

@@ -9,8 +9,10 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
+from meshinfer.cli.bench.figures import MeasuredAnswer
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import to_json
+from meshinfer.cli.bench.speculation import compare_answers
 from tests.cli.bench_reports import PLACEMENT, report
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -39,6 +41,9 @@ def saved(tmp_path: Path) -> tuple[str, str]:
         ["tiny", "--save", "/no/such/directory/run.json"],
         ["tiny", "--placement", "abcdef", "--compare", "abcdef", "fedcba"],
         ["../tiny"],
+        ["tiny", "--speculation", "all", "--mesh"],
+        ["tiny", "--speculation", "all", "--output", "1"],
+        ["tiny", "--speculation", "all", "--output", "8,16"],
         [],
     ],
 )
@@ -152,3 +157,23 @@ def test_unreachable_agent_is_not_replaced_by_a_new_one(unused_url: str):
 
 def test_points_of_a_sweep_have_different_labels():
     assert [point.label for point in (Point(512, 128), Point(512, 128, 4))] == ["512+128", "512+128 ×4"]
+
+
+@pytest.mark.parametrize(("content", "says"), [(None, "cannot be read"), (b" ", "is empty"), (b"\xff", "not UTF-8")])
+def test_unusable_prompt_file_is_refused_before_an_agent_starts(tmp_path: Path, content: bytes | None, says: str):
+    if content:
+        (tmp_path / "prompt").write_bytes(content)
+
+    result = run("tiny", "--speculation", str(tmp_path / "prompt"), "--home", str(tmp_path))
+
+    assert result.exit_code == 1
+    assert says in " ".join(result.stderr.split())
+
+
+def test_speedup_leaves_out_prefill_and_any_other_text_counts():
+    plain = MeasuredAnswer(9, 0.0, (5.0, 6.0, 7.0), text="abc")
+    faster = [MeasuredAnswer(9, 0.0, (8.0, 9.0, 9.0), text=text, proposed=3, accepted=1) for text in ("abc", "abd")]
+
+    compared = compare_answers("prose", [plain, plain], faster)
+
+    assert (compared.speedup, compared.proposed, compared.accepted, compared.texts_equal) == (2, 6, 2, False)

@@ -12,6 +12,7 @@ In the result, `token_seconds` is when each token reached this node, in seconds 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -66,6 +67,8 @@ class BenchBody(BaseModel):
     """Allow speculative decoding, as in a chat. Output for a random prompt often repeats itself, which inflates the speed."""
     mesh: bool = False
     """Allow the prefix cache, shared prefill and extra instances, as in a chat."""
+    ignore_eos: bool = True
+    """If false, an end-of-sequence token ends the response before `output_tokens`."""
 
 
 def parse_bench(body: Mapping[str, Any]) -> BenchBody:
@@ -93,7 +96,9 @@ def to_exact_ask(body: BenchBody) -> GenerationInput:
         max_new_tokens=body.output_tokens,
         seed=body.seed,
         sampling={"temperature": body.temperature},
-        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses, body.mesh),
+        exact_prompt=ExactPrompt(
+            tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses, body.mesh, body.ignore_eos
+        ),
     )
 
 
@@ -140,4 +145,5 @@ def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:
         "token_seconds": [round(at - timing.started_at, 6) for at in timing.token_times],
         "node_ids": list(timing.node_ids),
         **({"helper_ids": list(timing.helper_ids)} if timing.helper_ids else {}),
+        **({"draft_tokens": asdict(timing.drafts)} if timing.drafts else {}),
     }

@@ -111,3 +111,4 @@ class BenchResult(TypedDict):
     token_seconds: list[float]
     node_ids: list[str]
     helper_ids: NotRequired[list[str]]
+    draft_tokens: NotRequired[dict[str, int]]

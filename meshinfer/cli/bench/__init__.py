@@ -5,6 +5,7 @@
     placing     finds the placement that is to be measured, loads it, and restores what was there
     requests    sends the requests of one run and collects the time of every token
     measuring   warm-up, repeated runs, predictions and peak memory: one report for each placement
+    speculation plain against speculative decode, on the prompts of `texts`
     points      prompt length, output length, concurrency, and sweeps over them (pure)
     figures     times of tokens to tokens per second, percentiles and spread (pure)
     report      the saved form of a measurement, and the comparison of two

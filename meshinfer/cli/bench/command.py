@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -27,8 +28,10 @@ from meshinfer.cli.terminal import err, out, print_json
 from meshinfer.system.signals import terminate_as_interrupt
 
 if TYPE_CHECKING:
-    from meshinfer.cli.bench.placing import Placement
+    from meshinfer.cli.bench.placing import Placement, Workbench
     from meshinfer.cli.bench.report import Compared, Report
+
+    _Setup = AbstractContextManager[tuple[Workbench, list[Placement | None]]]
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -95,6 +98,14 @@ def bench(
     engine: EngineOption = None,
     experts_on_disk: ExpertsOnDiskOption = False,
     mesh: Annotated[bool, typer.Option("--mesh", help="Compare the whole mesh with its best single node.")] = False,
+    speculation: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--speculation",
+            metavar="all|NAME|FILE",
+            help="Compare plain and speculative decode on real text: prose, code, edit, or the prompt in a file. Can be repeated.",
+        ),
+    ] = None,
 ) -> None:
     """Measure a model's prefill and decode speed, and compare it with the prediction.
 
@@ -108,6 +119,13 @@ def bench(
         raise typer.BadParameter("--compare names its placements itself", param_hint="--placement")
     if mesh and (compare or placement):
         raise typer.BadParameter("it compares two sides of its own", param_hint="--mesh")
+    if speculation and (prompt or concurrency or compare or plot or mesh):
+        raise typer.BadParameter(
+            "it cannot be combined with --prompt, --concurrency, --compare, --plot or --mesh",
+            param_hint="--speculation",
+        )
+    if speculation and points and (len(points) > 1 or points[0].output_tokens < 2):
+        raise typer.BadParameter("--speculation takes one length, of at least 2", param_hint="--output")
 
     from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
@@ -130,8 +148,11 @@ def bench(
         told += [run.model_id for run in saved]
         model = _model_of([model and model_among(model, told), *told], names)
         update_selected(api, home)
-        with _progress() as tell, terminate_as_interrupt():
-            measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell, engines, mesh=mesh)
+        setup = _workbench(model, live, (api, home, api_key), engines)
+        if speculation:
+            _compare_decoding(setup, speculation, points[0].output_tokens, repeats, save, as_json=as_json)
+            return
+        measured = _measure(setup, points, repeats, seed, mesh=mesh)
     else:
         measured = []
     reports = [side if isinstance(side, Report) else measured.pop(0) for side in sides] or measured
@@ -175,35 +196,54 @@ def _model_of(told: Sequence[str | None], names: Sequence[str]) -> str:
     return models[0]
 
 
-def _measure(
+@contextmanager
+def _workbench(
     model: str,
     wanted: Sequence[Placement | str | None],
-    points: tuple[Point, ...],
-    repeats: int,
-    seed: int | None,
     where: tuple[str | None, Path | None, str],
-    tell: Callable[[str], None],
     engines: dict[str, Any],
-    *,
-    mesh: bool,
-) -> list[Report]:
+) -> Generator[tuple[Workbench, list[Placement | None]]]:
+    """Find or start an agent, and look up the placements that are wanted by id."""
     from meshinfer.cli.bench.agent import agent_for
-    from meshinfer.cli.bench.measuring import Measurement
-    from meshinfer.cli.bench.placing import Need, placement_named, workbench
+    from meshinfer.cli.bench.placing import placement_named, workbench
     from meshinfer.cli.bench.requests import check_version
 
     api, home, api_key = where
-    with agent_for(model, api, home, api_key, tell) as agent:
+    with _progress() as tell, terminate_as_interrupt(), agent_for(model, api, home, api_key, tell) as agent:
         check_version(agent.url, api_key)
         model = mesh_model(agent.url, api_key, model)
         placements = [placement_named(agent, model, side) if isinstance(side, str) else side for side in wanted]
-        for placement in placements:
-            if placement is not None:
-                Need.of(points).check(placement)
         with workbench(agent, model, tell, engines) as bench:
-            drawn = secrets.randbits(32) if seed is None else seed
-            measurement = Measurement(bench, points, repeats, drawn, tell)
-            return measurement.of_mesh() if mesh else measurement.of(placements)
+            yield bench, placements
+
+
+def _measure(setup: _Setup, points: tuple[Point, ...], repeats: int, seed: int | None, *, mesh: bool) -> list[Report]:
+    from meshinfer.cli.bench.measuring import Measurement
+    from meshinfer.cli.bench.placing import Need
+
+    with setup as (bench, placements):
+        for placement in filter(None, placements):
+            Need.of(points).check(placement)
+        drawn = secrets.randbits(32) if seed is None else seed
+        measurement = Measurement(bench, points, repeats, drawn, bench.tell)
+        return measurement.of_mesh() if mesh else measurement.of(placements)
+
+
+def _compare_decoding(
+    setup: _Setup, names: Sequence[str], output_tokens: int, repeats: int, save: Path | None, *, as_json: bool
+) -> None:
+    from meshinfer.cli.bench.speculation import compare_decoding, speculation_shown
+    from meshinfer.cli.bench.texts import prompts_named
+
+    prompts = prompts_named(names)
+    with setup as (bench, (placement,)):
+        run = compare_decoding(bench, placement, prompts, output_tokens, repeats)
+    if save is not None:
+        _write(save, asdict(run))
+    if as_json:
+        print_json(asdict(run))
+    else:
+        out.print(speculation_shown(run), crop=False)
 
 
 def _show(

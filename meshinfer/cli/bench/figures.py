@@ -52,6 +52,10 @@ class MeasuredAnswer:
     """Arrival time of each token, since `started_at`."""
     node_ids: tuple[str, ...] = ()
     """The nodes that ran it, in pipeline order."""
+    text: str = ""
+    proposed: int = 0
+    accepted: int = 0
+    """Numbers of draft tokens."""
 
 
 def figures_of(answers: Sequence[MeasuredAnswer]) -> Figures:

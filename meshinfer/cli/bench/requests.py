@@ -65,7 +65,12 @@ async def _ask_all(
     answers: list[MeasuredAnswer] = []
 
     async def ask(client: httpx.AsyncClient, seed: int) -> None:
-        answers.append(await _ask(client, url, fields, point, seed))
+        body = {**fields, "prompt_tokens": point.prompt_tokens, "output_tokens": point.output_tokens, "seed": seed}
+        answer = await _ask(client, url, body)
+        lengths = (answer.prompt_tokens, len(answer.token_seconds))
+        if lengths != (point.prompt_tokens, point.output_tokens):
+            raise ProtocolError(f"the response has {lengths[0]} + {lengths[1]} tokens", expected=point.label)
+        answers.append(answer)
 
     limits = httpx.Limits(max_connections=None)
     async with (
@@ -77,37 +82,35 @@ async def _ask_all(
     return answers
 
 
-async def _ask(client: httpx.AsyncClient, url: str, fields: dict[str, Any], point: Point, seed: int) -> MeasuredAnswer:
-    body = {
-        **fields,
-        "prompt_tokens": point.prompt_tokens,
-        "output_tokens": point.output_tokens,
-        "seed": seed,
-        "stream": True,
-    }
+def complete(url: str, api_key: str, body: dict[str, Any]) -> MeasuredAnswer:
+    """The response to a single request, of any length. Raises MeshinferError."""
+
+    async def ask() -> MeasuredAnswer:
+        async with httpx.AsyncClient(**client_options(url, api_key)) as client:
+            return await _ask(client, url, body)
+
+    return trio.run(ask)
+
+
+async def _ask(client: httpx.AsyncClient, url: str, body: dict[str, Any]) -> MeasuredAnswer:
     with explained_errors(url):
-        async with client.stream("POST", PATH, json=body) as response:
+        async with client.stream("POST", PATH, json={**body, "stream": True}) as response:
             if response.is_error:
                 await response.aread()
                 answer_of(response, url)
             # To its end, also after an error: a stream that is left early is closed late.
-            last = ""
-            async for line in response.aiter_lines():
-                if line.startswith("data: {"):
-                    last = line
-    event = checked_event(last.removeprefix("data: ") or "{}")
-    if "token_seconds" not in event:
+            lines = (await response.aread()).decode(errors="replace").split("\n")
+    events = [checked_event(line.removeprefix("data: ")) for line in lines if line.startswith("data: {")]
+    if not events or "token_seconds" not in events[-1]:
         raise PeerLost("a response was cut off", do="`meshinfer status` shows the remaining nodes; then measure again")
-    return _answer(event, point)
-
-
-def _answer(event: dict[str, Any], point: Point) -> MeasuredAnswer:
-    lengths = (event["prompt_tokens"], len(event["token_seconds"]))
-    if lengths != (point.prompt_tokens, point.output_tokens):
-        raise ProtocolError(f"the response has {lengths[0]} + {lengths[1]} tokens", expected=point.label)
+    *pieces, result = events
+    drafts = result.get("draft_tokens", {})
     return MeasuredAnswer(
-        event["prompt_tokens"],
-        event["started_at_seconds"],
-        tuple(event["token_seconds"]),
-        (*event.get("helper_ids", ()), *event["node_ids"]),
+        result["prompt_tokens"],
+        result["started_at_seconds"],
+        tuple(result["token_seconds"]),
+        (*result.get("helper_ids", ()), *result["node_ids"]),
+        "".join(piece.get("text", "") for piece in pieces),
+        drafts.get("proposed", 0),
+        drafts.get("accepted", 0),
     )

@@ -51,9 +51,9 @@ def figures_table(report: Report) -> Table:
             str(each.prompt_tokens),
             str(each.output_tokens),
             str(each.concurrency),
-            _with_spread(measured.get("prompt_tokens_per_second")),
-            _with_spread(measured.get("generated_tokens_per_second")),
-            _with_spread(measured.get("ttft_seconds"), in_seconds=True),
+            with_spread(measured.get("prompt_tokens_per_second")),
+            with_spread(measured.get("generated_tokens_per_second")),
+            with_spread(measured.get("ttft_seconds"), in_seconds=True),
             "/".join(milliseconds(measured[name].median) for name in _ITL if name in measured),
         )
         if each.predicted:
@@ -70,7 +70,7 @@ def _predicted(figures: Mapping[str, float]) -> tuple[str, ...]:
     )
 
 
-def _with_spread(summary: Summary | None, *, in_seconds: bool = False) -> str:
+def with_spread(summary: Summary | None, *, in_seconds: bool = False) -> str:
     """A median, and the standard deviation as a share of the mean where there is one."""
     if summary is None:
         return ""
@@ -156,8 +156,8 @@ def comparison_shown(compared: Sequence[Compared], a: Report, b: Report, names: 
         table.add_row(
             each.point.label if each.point != last else "",
             each.metric.label,
-            _with_spread(each.a, in_seconds=each.metric.in_seconds),
-            _with_spread(each.b, in_seconds=each.metric.in_seconds),
+            with_spread(each.a, in_seconds=each.metric.in_seconds),
+            with_spread(each.b, in_seconds=each.metric.in_seconds),
             f"{each.ratio:.2f}",
             Text(each.verdict, style=style),
         )

@@ -166,3 +166,16 @@ async def test_two_placements_take_turns(tmp_path: Path):
         told = json.loads(result.stdout)
         assert [len(told[side]["nodes"]) for side in "ab"] == [1, 2]
         assert {each["metric"] for each in told["compared"]} >= {"ttft_seconds", "generated_tokens_per_second"}
+
+
+async def test_plain_and_speculative_decode_alternate_on_the_same_prompt(tmp_path: Path):
+    async with running(tmp_path) as server:
+        result = await bench(server, "--speculation", "prose", "-n", "4", "-r", "2")
+
+        assert result.exit_code == 0, result.output
+        assert "no drafts  equal" in result.stdout
+        _warm_up, *requests = server.backend.requests
+        assert [each.guesses for each in requests] == [False, True, True, False]
+        assert len({each.prompt_ids for each in requests}) == 1
+        assert all(each.stop_token_ids and not each.shares_caches for each in requests)
+        assert server.backend.instances() == ()
