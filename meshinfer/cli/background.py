@@ -189,10 +189,13 @@ def is_busy(home: Path) -> bool:
         return False
     ask = partial(get, url, api_key)
     try:
+        nodes, instances = ask("/topology")["nodes"], ask("/instance")["instances"]
         if (
             ((models := models_of(home)) and running_pulls(models))
-            or any(node.get("transfers") or node.get("leaving") for node in ask("/topology")["nodes"].values())
-            or any(is_answering(one) or one["state"] in {"placing", "loading"} for one in ask("/instance")["instances"])
+            or any(node.get("transfers") or node.get("leaving") for node in nodes.values())
+            or any(one["state"] in {"placing", "loading"} for one in instances)
+            # Seats report a response for seconds after its end, so ask them only for other nodes' requests.
+            or (len(nodes) > 1 and any(map(is_answering, instances)))
             or any(pull["failure"] is None for pull in ask("/pulls")["pulls"])
         ):
             return True

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.build import build_version
-from meshinfer.cli.background import end_agent, environment_of
+from meshinfer.cli.background import end_agent, environment_of, is_busy
 from meshinfer.testing.agent_process import agent
 from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
 from meshinfer_testing.small_model import link_store
@@ -82,8 +82,8 @@ def test_a_command_restarts_its_own_agent_once_that_is_idle(home: Path, tmp_path
         assert "once it is idle" in notice(package.parent)
     assert pid_of(home) == pid
 
-    # Repeated, because a seat's heartbeat can first report a response after its end.
-    wait_until(lambda: "Restarting it" in notice(package.parent), PLACE_SECONDS, "a command restarts it")
+    wait_until(lambda: not is_busy(home), PLACE_SECONDS, "the response has ended")
+    assert "Restarting it" in notice(package.parent)
     assert (api_of(home), versions(home)) == (url, [build_version(package)])
     assert HTTP.get(f"{url}/topology").status_code == 401
     assert environment_of(home)["HF_HUB_OFFLINE"] == "1"
@@ -111,6 +111,7 @@ def test_an_installer_replaces_the_last_release_after_another_laptops_response(h
             assert "once it is idle" in run(ROOT, "meshinfer.cli.updating", "apply").stderr
         assert pid_of(home) == pid
 
+        # Repeated, because a seat can first report another node's response after its end.
         wait_until(
             lambda: "once it is idle" not in run(ROOT, "meshinfer.cli.updating", "apply").stderr,
             PLACE_SECONDS,
