@@ -22,6 +22,9 @@ LEAST_PERFORMANCE_CORES = 4
 """With fewer, efficiency cores compute too. Thin laptops have two fast cores beside eight others."""
 PREFILL_VARIABLE = "MESHINFER_ENGINE_PREFILL"
 """An agent passes its setting `prefill_activations` to its runners and probes in this variable."""
+AVX512_FLAGS = frozenset({"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"})
+"""What x86-64-v4 adds to v3."""
+AVX512_VNNI_FLAGS = AVX512_FLAGS | {"avx512_vnni"}
 _SLOW_CAPACITY = 0.7
 """A core with less than this share of the highest capacity is an efficiency core."""
 _DEVICES = Path("/sys/devices")

@@ -12,7 +12,7 @@ from typing import Any
 from meshinfer.base.errors import MissingExtra
 from meshinfer.base.ids import digest_hex
 from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice, set_variables
-from meshinfer.system.cpu import cpu_flags
+from meshinfer.system.cpu import AVX512_VNNI_FLAGS, cpu_flags
 from meshinfer.system.files import cache_directory
 from meshinfer.system.host import is_windows
 from meshinfer.system.nvidia import cuda_variables, packaged_cuda_libraries
@@ -23,13 +23,12 @@ _ENVIRONMENT = {
     "GOMP_SPINCOUNT": "20000",
     "KMP_BLOCKTIME": "1",
 }
-_VNNI_FLAGS = frozenset({"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "avx512_vnni"})
 
 
 def vnni_library(directory: Path) -> Path | None:
     """The path of the AVX-512 VNNI library for the build in `directory`. None without VNNI or a Linux build."""
     portable = directory / "libggml-cpu.so"
-    if not (cpu_flags() >= _VNNI_FLAGS and portable.is_file()):
+    if not (cpu_flags() >= AVX512_VNNI_FLAGS and portable.is_file()):
         return None
     return cache_directory() / "llama-vnni" / f"libggml-cpu-{digest_hex(portable.read_bytes(), length_bytes=8)}.so"
 

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import filelock
 
-from meshinfer.system.cpu import cpu_info, processor_flags
+from meshinfer.system.cpu import AVX512_FLAGS, AVX512_VNNI_FLAGS, cpu_info, processor_flags
 from meshinfer.system.files import cache_directory
 from meshinfer.system.host import is_linux
 from meshinfer.system.nvidia import cuda_build
@@ -43,11 +43,10 @@ MLX_DIRECTORY = b"/directory-of-libmlx.so".ljust(1024, b"_")
 """Where a newly linked library looks for MLX. Each machine writes its own directory over it, which may not be longer."""
 
 _V3 = frozenset({"avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
-_V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
 _DOT_PRODUCTS = frozenset({"asimd", "atomics", "asimddp"})
 X86_LEVELS = {
-    "x86-64-v4-vnni": _V4 | {"avx512_vnni"},
-    "x86-64-v4": _V4,
+    "x86-64-v4-vnni": _V3 | AVX512_VNNI_FLAGS,
+    "x86-64-v4": _V3 | AVX512_FLAGS,
     "x86-64-v3-vnni": _V3 | {"avx_vnni"},
     "x86-64-v3": _V3,
     "x86-64-v2": frozenset({"sse4_2", "ssse3", "popcnt", "cx16"}),
