@@ -144,6 +144,13 @@ def test_rm_needs_consent_for_a_part_of_a_name(tmp_path: Path):
     assert not [row for row in json.loads(meshinfer("list", "--json").stdout) if row["where"] == ["this node"]]
 
 
+def test_rm_of_a_laptops_name_points_to_remove(tmp_path: Path):
+    result = CliRunner().invoke(app, ["rm", "ben", "--home", str(tmp_path)], env={"MESHINFER_API": ""})
+
+    assert result.exit_code == 1
+    assert "`meshinfer remove NODE" in " ".join(result.stderr.split())
+
+
 def test_ps_marks_pinned_models_and_shows_what_stop_frees(mesh: ScriptedAgent):
     (loaded,) = json.loads(mesh.answers["/instance"][1])["instances"]
     loaded["seats"][1]["promised_bytes"] = 3 * 2**20
