@@ -134,7 +134,7 @@ def ps(
         )
     out.print(table, crop=False)
     for advice in dict.fromkeys(filter(None, map(drafts_advice, instances))):
-        err.print(advice, style="dim", soft_wrap=True)
+        err.print(advice, style="dim")
     if not url:
         err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
 

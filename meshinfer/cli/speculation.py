@@ -42,7 +42,10 @@ def drafts_advice(instance: Any) -> str:
     if report["obstacle"] == NOT_LOADED:
         return "The log of the node with the first layers has the draft model's error."
     if len(report["sources"]) == 1:
-        return "For a draft model, pull a much smaller one of the same family, and reload."
+        return (
+            "For a draft model, pull one of the same family with at most an eighth of the active weights. "
+            "The next load uses it if memory is spare."
+        )
     return ""
 
 
