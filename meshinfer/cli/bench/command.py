@@ -124,7 +124,7 @@ def bench(
             "it cannot be combined with --prompt, --concurrency, --compare, --plot or --mesh",
             param_hint="--speculation",
         )
-    if speculation and points and (len(points) > 1 or points[0].output_tokens < 2):
+    if speculation and (len(points) > 1 or any(each.output_tokens < 2 for each in points)):
         raise typer.BadParameter("--speculation takes one length, of at least 2", param_hint="--output")
 
     from meshinfer.cli.bench.placing import read_side
