@@ -21,7 +21,7 @@ from meshinfer.testing.agent_process import agent
 from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
 from meshinfer_testing.small_model import link_store
 from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
-from tests.releases.test_mixed_mesh import BUNDLED, ROOT, archive_of_release
+from tests.releases.test_mixed_mesh import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
 
 KEY = {"Authorization": "Bearer s3cret"}
 
@@ -97,7 +97,7 @@ def test_a_command_restarts_its_own_agent_once_that_is_idle(home: Path, tmp_path
 
 @pytest.mark.slow
 def test_an_installer_replaces_the_last_release_after_another_laptops_response(home: Path, tmp_path: Path) -> None:
-    with zipfile.ZipFile(io.BytesIO(archive_of_release())) as archive:
+    with zipfile.ZipFile(io.BytesIO(archive_of_release(LAST_RELEASE))) as archive:
         archive.extractall(tmp_path / "release")
     for path in BUNDLED:
         shutil.copytree(ROOT / path, tmp_path / "release" / path)
