@@ -23,7 +23,7 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.progress import load_text, waiting_text
-from meshinfer.cli.speculation import drafts_advice, drafts_text
+from meshinfer.cli.speculation import drafts_text
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -133,8 +133,6 @@ def ps(
             *([drafts_text(each)] if has_drafts else []),
         )
     out.print(table, crop=False)
-    for advice in dict.fromkeys(filter(None, map(drafts_advice, instances))):
-        err.print(advice, style="dim")
     if not url:
         err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
 

@@ -159,7 +159,7 @@ def test_points_of_a_sweep_have_different_labels():
     assert [point.label for point in (Point(512, 128), Point(512, 128, 4))] == ["512+128", "512+128 ×4"]
 
 
-@pytest.mark.parametrize(("content", "says"), [(None, "cannot be read"), (b" ", "is empty"), (b"\xff", "not UTF-8")])
+@pytest.mark.parametrize(("content", "says"), [(None, "cannot be read"), (b" ", "is empty"), (bytes(9), "not text")])
 def test_unusable_prompt_file_is_refused_before_an_agent_starts(tmp_path: Path, content: bytes | None, says: str):
     if content:
         (tmp_path / "prompt").write_bytes(content)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 
 _MOST_BYTES = 8 * 2**20
@@ -45,17 +46,17 @@ def prompts_named(names: Sequence[str]) -> dict[str, str]:
 
 
 def _read(path: Path) -> str:
-    expected = f"all, {', '.join(PROMPTS)}, or a file with a prompt in UTF-8"
+    expected = f"all, {', '.join(PROMPTS)}, or a file with a prompt"
     try:
         with path.open("rb") as file:
             data = file.read(_MOST_BYTES + 1)
         if len(data) > _MOST_BYTES:
             raise BadInput(f"{path} is too large for a prompt")
-        text = data.decode("utf-8-sig")
+        text = decode_text(data)
     except OSError as error:
         raise BadInput(f"{path} cannot be read: {error.strerror}", expected=expected) from None
-    except UnicodeDecodeError:
-        raise BadInput(f"{path} is not UTF-8 text", expected=expected) from None
+    if "\0" in text:
+        raise BadInput(f"{path} is not text", expected=expected)
     if not text.strip():
         raise BadInput(f"{path} is empty", expected=expected)
     return text
