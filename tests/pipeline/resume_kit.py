@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 import mlx.core as mx
+import pytest
 from mlx import nn
 from mlx.utils import tree_map
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.engine.mlx import loader
+from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
@@ -27,6 +33,7 @@ from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import OpenSession, RunnerRecord, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepAnswer, StepControl
+from tests.engine.mlx import vlm_models
 from tests.engine.mlx.every_model import tiny_config
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model, model_of
 
@@ -34,8 +41,20 @@ INSTANCE = InstanceId("0123456789abcdef")
 CHUNK, CONCURRENCY, CONTEXT, SNAPSHOTS = 8, 4, 256, 10
 
 
+@functools.cache
+def _vlm_directory(name: str) -> TemporaryDirectory[str]:
+    """It stays until the process ends, because n-gram tables are read from their file."""
+    pytest.importorskip("mlx_vlm")
+    directory = TemporaryDirectory(ignore_cleanup_errors=True)
+    atexit.register(directory.cleanup)
+    vlm_models.write_model(Path(directory.name), name)
+    return directory
+
+
 def sharp_model(name: str) -> nn.Module:
     """`make_model` with larger matrices, so that a single wrong key changes tokens. There is a test for this."""
+    if name in vlm_models.ROLLED_BACK:
+        return open_model(Path(_vlm_directory(name).name))[0]
     model = make_model(name) if name in CONFIGS else model_of(tiny_config(name))
     larger: Any = tree_map(lambda w: 3 * w if w.ndim > 1 else w, model.parameters())
     model.update(larger)

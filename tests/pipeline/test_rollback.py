@@ -19,9 +19,11 @@ from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.wire.records import OpenSession, Sampling
 from meshinfer.wire.runner_control import StepsInFlight
 from meshinfer.wire.steps import CacheOperation, StepControl
+from tests import slow_except
 from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.gpu_path_kit import Instance
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
+from tests.engine.mlx.vlm_models import ROLLED_BACK
 from tests.pipeline.pipeline_kit import PipelineUnderTest, session
 from tests.pipeline.resume_kit import FragilePipeline, Loss, sharp_model, wanted
 from tests.pipeline.test_micro_batches import StaggeredPipeline
@@ -37,7 +39,8 @@ RECORDS = (
 LONG = RECORDS[0]
 KINDS = ["qwen3_next", "gemma3_text", "falcon_h1"]
 """Recurrent states, sliding windows, and lists of caches."""
-FAMILIES = [pytest.param(name, marks=() if name in KINDS else pytest.mark.slow) for name in CONFIGS]
+FAMILIES = [pytest.param(name, marks=() if name in KINDS else pytest.mark.slow) for name in (*CONFIGS, *ROLLED_BACK)]
+EACH_KIND = pytest.mark.parametrize("name", slow_except(["lfm2", *KINDS, *ROLLED_BACK], ["lfm2"]))
 BOTH_PATHS = pytest.mark.parametrize("gpu", [False, True], ids=["cpu", "gpu"])
 
 
@@ -111,7 +114,7 @@ def test_sessions_join_and_stages_are_lost_while_drafts_are_in_flight(
         pipeline.assert_free()
 
 
-@pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in KINDS)])
+@EACH_KIND
 def test_a_failover_before_the_rollback_keeps_the_caches(name: str, monkeypatch: pytest.MonkeyPatch):
     draft_partly_right(monkeypatch, RECORDS, answers := plain(name, *RECORDS))
     (unharmed := announced(FragilePipeline(name))).run([LONG])
@@ -120,11 +123,12 @@ def test_a_failover_before_the_rollback_keeps_the_caches(name: str, monkeypatch:
     for loss in (Loss(step, 1, 1), Loss(step, 2, 2), Loss(step, 1, 3), Loss(step + 1, 1, 1)):
         pipeline = announced(FragilePipeline(name, [loss]))
         assert pipeline.run([LONG]) == answers[:1], loss
-        assert pipeline.stages[0].recomputed_tokens <= 4, loss
+        if name != "deepseek_v4":  # its first stage has only a window, so its pool has no room for a replay log
+            assert pipeline.stages[0].recomputed_tokens <= 4, loss
 
 
 @BOTH_PATHS
-@pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in KINDS)])
+@EACH_KIND
 def test_the_next_turn_continues_an_answer_that_stopped_within_a_draft(
     name: str, gpu: bool, monkeypatch: pytest.MonkeyPatch
 ):
@@ -137,7 +141,7 @@ def test_the_next_turn_continues_an_answer_that_stopped_within_a_draft(
     assert instance.origin.cached[following.session_id] == len(LONG.token_ids) + 2
 
 
-@pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in KINDS)])
+@EACH_KIND
 def test_a_cancelled_session_leaves_no_draft_tokens_in_the_prefix_cache(name: str, monkeypatch: pytest.MonkeyPatch):
     answer = plain(name, *RECORDS)[0]
     wrong = next(token for token in range(VOCABULARY) if token not in answer)
@@ -180,7 +184,7 @@ def test_a_rollback_multiplies_with_no_weight_matrix(monkeypatch: pytest.MonkeyP
 
 
 @BOTH_PATHS
-@pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in KINDS)])
+@EACH_KIND
 def test_a_hybrid_drafts_for_a_hybrid(name: str, gpu: bool, monkeypatch: pytest.MonkeyPatch):
     """A third of the draft tokens are spoilt. The others are accepted only if the draft model has rolled back, too."""
     monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
@@ -201,7 +205,7 @@ def test_a_hybrid_drafts_for_a_hybrid(name: str, gpu: bool, monkeypatch: pytest.
     assert instance.run(RECORDS[1]) == [answer]
     assert next(calls) > 8
     other = Instance(name, [gpu])
-    other.use_draft(make_model(name, seed=5))
+    other.use_draft(make_model(name if name in CONFIGS else "llama", seed=5))
     assert other.run(RECORDS[1]) == [answer]
 
 

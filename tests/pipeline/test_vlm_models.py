@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.engine.mlx.loader import open_model
-from tests.engine.mlx.vlm_models import MAIN_TYPES, write_model
+from tests.engine.mlx.vlm_models import MAIN_TYPES, ROLLED_BACK, write_model
 from tests.pipeline import resume_kit
 from tests.pipeline.resume_kit import FragilePipeline, Loss
 from tests.pipeline.test_snapshots import FIRST, ask, assert_branches_hit, uncached
@@ -23,7 +23,8 @@ def test_branches_of_a_chat_hit_the_prefix_cache_after_a_failover(
     write_model(tmp_path, name)
     monkeypatch.setattr(resume_kit, "sharp_model", lambda _name: open_model(tmp_path)[0])
     pipeline = FragilePipeline(name, [Loss(11, MAIN_TYPES.index(name) % 3, 1)])
-    assert not any(stage.can_batch or stage.can_speculate for stage in pipeline.stages)
+    assert not any(stage.can_batch for stage in pipeline.stages)
+    assert {stage.can_speculate for stage in pipeline.stages} == {name in ROLLED_BACK}
     assert ask(pipeline, FIRST)[0] == uncached(name)[FIRST]
     assert pipeline.load.epoch == 2
     assert_branches_hit(pipeline)

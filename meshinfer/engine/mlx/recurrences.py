@@ -7,6 +7,7 @@ convolution. No model is reimplemented. The step runs once, and is recorded:
     replayed:   each mixer, from its earlier state, on the accepted tokens; its linear layers return what was recorded
 
 Only the new states are evaluated. So a rollback computes the convolutions and the recurrences, and nothing else.
+mlx-vlm's layers bypass their linear layers' calls, so their caches are recorded instead (`engine.mlx.vlm.rollback`).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from mlx.utils import tree_map
 from mlx_lm.models.cache import ArraysCache, CacheList, KVCache, RotatingKVCache, make_prompt_cache
 
 from meshinfer.engine.mlx.structure import KNOWN_CACHES, CallHooks, Hook, layers_of
+from meshinfer.engine.mlx.vlm.rollback import Rollback, can_roll_back, record_writes
 
 _PROBED_TOKENS = 3
 _KNOWN_KINDS = frozenset({KVCache, RotatingKVCache, ArraysCache})
@@ -54,6 +56,8 @@ class Recurrences:
         That is so for unknown kinds of caches, and if replaying the mixers does not write every recurrent state.
         """
         cache = make_prompt_cache(model)
+        if all(map(can_roll_back, cache)):
+            return Recurrences(())
         if type(model).__module__ in _NOT_SPECULATED or not {type(part) for part in _parts(cache)} <= _KNOWN_KINDS:
             return None
         if not (states := _states(cache)):
@@ -90,8 +94,8 @@ class Recurrences:
                 inside[-1].projections.setdefault(id(linear), []).append(_held(output))
             return output
 
-        with self.hooked(project, mix):
-            yield RecordedStep(self, tokens, list(before.values()), calls)
+        with self.hooked(project, mix), record_writes([*filter(can_roll_back, cache)]) as roll_back:
+            yield RecordedStep(self, tokens, list(before.values()), calls, roll_back)
 
     def hooked(self, linear: Hook, mixer: Hook | None = None) -> AbstractContextManager[None]:
         """A context in which the modules call these hooks."""
@@ -108,6 +112,7 @@ class RecordedStep:
     before: list[tuple[Any, list[Any]]]
     """Each recurrent state, with its arrays before the step."""
     calls: list[_MixerCall]
+    roll_back_vlm: Rollback | None = None
 
     @property
     def mixers(self) -> list[nn.Module]:
@@ -115,6 +120,8 @@ class RecordedStep:
 
     def replay(self, kept: int) -> None:
         """Set the states to those after the step's first `kept` tokens, lazily. `kept` is at least 1."""
+        if self.roll_back_vlm:
+            self.roll_back_vlm(self.tokens - kept)
         for state, arrays in self.before:
             state.cache = list(arrays)
         projections: dict[int, list[mx.array]] = {}

@@ -83,6 +83,8 @@ CONFIGS: dict[str, dict[str, Any]] = {
     "qwen4_moe_text": _QWEN_EXPERTS,
 }  # fmt: skip
 MAIN_TYPES = tuple(CONFIGS)[:5]
+ROLLED_BACK = MAIN_TYPES[:3]
+"""Those that can decode speculatively."""
 
 
 def write_model(directory: Path, name: str, dtype: mx.Dtype = mx.float32, bits: int = 0, **text_settings: Any) -> None:

@@ -2,12 +2,14 @@
 
 mlx-vlm has cache classes of its own: compressed keys, keys of an indexer, token histories. The engine can copy such a cache and
 count its bytes, which is enough for snapshots in the prefix cache, and it exports most (`engine.mlx.cache_fields`). It cannot
-truncate, merge or convert one, so these models run one session at a time, without speculative decoding and captured steps.
+truncate, merge or convert one, so these models run one session at a time, without captured steps. Draft tokens are
+dropped by `engine.mlx.vlm.rollback`.
 """
 
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -15,10 +17,12 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.cache import _BaseCache  # pyright: ignore[reportPrivateUsage] - its kinds share no public base
 
-_APPENDED = ("keys", "values", "index_keys", "index_position_ids", "index_block_keys", "pooled")
+_APPENDED = ("keys", "values", "index_keys", "index_position_ids", "index_block_keys", "entries")
 """Attributes whose arrays are only appended to, in a cache without a window. A snapshot needs no copy of them."""
 _BUFFERS = {"_compress_buffers": "compress", "_key_buffers": "keys"}
 """The same for DeepSeek V4.1: lists of buffers, each with the list of views of their filled parts."""
+_GROWTH_TOKENS = 256
+"""A buffer of compressed keys grows by this many tokens, as mlx-lm's KV caches do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,7 @@ class WrappedCache(_BaseCache):
                 if isinstance(array := vars(part).get(name), mx.array):
                     shape = array.shape
                     filled = (*shape[:2], part.offset, *shape[3:]) if name in ("keys", "values") else shape
+                    filled = (shape[0], part.filled, shape[2]) if name == "entries" else filled
                     setattr(part, name, _Prefix(shape, filled))
             for _, buffers, views, index in _buffers(part):
                 buffers[index], views[index] = _Prefix(buffers[index].shape, views[index].shape), None
@@ -113,6 +118,44 @@ class WrappedCache(_BaseCache):
                 views[index] = buffers[index][:, : prefix.filled[1]]
         mx.eval(other.state)  # frees the later arrays, layer by layer
         return other
+
+
+@functools.cache
+def pooling_cache_class() -> Any:
+    """mlx-vlm's cache of compressed keys, changed to append in place.
+
+    Its own concatenates. Most speculative steps would then copy DeepSeek V4's whole KV cache: 0.7 GB at 100,000 tokens.
+    """
+    from mlx_vlm.models import cache  # noqa: PLC0415 - it is optional
+
+    base: Any = cache.PoolingCache
+
+    class PoolingCache(base):
+        def __init__(self, ratio: int) -> None:
+            super().__init__(ratio)
+            self.previous_group: mx.array | None = None
+            """For DeepSeek V4's overlapping groups."""
+
+        @property
+        def pooled(self) -> mx.array | None:
+            return self.entries[:, : self.filled] if self.filled else None
+
+        @pooled.setter
+        def pooled(self, entries: mx.array | None) -> None:
+            self.entries: Any = entries
+            self.filled = 0 if entries is None else entries.shape[1]
+
+        def update_and_fetch(self, new: mx.array) -> mx.array:
+            end = self.filled + new.shape[1]
+            if end > (self.entries.shape[1] if self.filled else 0):
+                room = mx.zeros((new.shape[0], -end % max(1, _GROWTH_TOKENS // self.ratio), new.shape[2]), new.dtype)
+                self.entries = mx.concatenate([each for each in (self.pooled, new, room) if each is not None], axis=1)
+            elif end > self.filled:
+                self.entries[:, self.filled : end] = new
+            self.filled = end
+            return self.entries[:, :end] if end else new
+
+    return PoolingCache
 
 
 def _parts(value: Any) -> Iterator[Any]:

@@ -8,9 +8,10 @@ from typing import Any
 import mlx.core as mx
 from mlx import nn
 
-from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
+from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache, pooling_cache_class
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel, streams
+from meshinfer.engine.mlx.vlm.rollback import replayable
 
 
 class _Model(VlmModel):
@@ -40,7 +41,7 @@ class _Block(VlmBlock):
                 owner.compressor = _Overlapping(owner.compressor)
 
     def make_cache(self) -> WrappedCache:
-        from mlx_vlm.models.cache import PoolingCache, RotatingKVCache  # noqa: PLC0415
+        from mlx_vlm.models.cache import RotatingKVCache  # noqa: PLC0415
 
         args, ratio = self.args, self.layer.attn.compress_ratio
         window, fixed = RotatingKVCache(args.sliding_window), args.sliding_window * args.head_dim
@@ -53,7 +54,7 @@ class _Block(VlmBlock):
             width, pools = args.head_dim, 1
             fixed, widths = fixed + 2 * ratio * width, 2 * args.head_dim
         elements = CacheElements(-(-width // ratio), fixed, widths // ratio)
-        return WrappedCache([window, *(PoolingCache(ratio) for _ in range(pools))], elements)
+        return WrappedCache([window, *(pooling_cache_class()(ratio) for _ in range(pools))], elements)
 
     def sometimes_read(self) -> Sequence[nn.Module]:
         return (self.layer.attn,)
@@ -89,12 +90,13 @@ class _WithPreviousGroup:
     def __init__(self, pool: Any) -> None:
         self._pool, self._repeated = pool, 0
 
+    @replayable(range(1, 3), axis=1)
     def accumulate_windows(self, keys: mx.array, gates: mx.array, offset: int) -> tuple[mx.array, mx.array, int]:
         pool = self._pool
         keys, gates, position = pool.accumulate_windows(keys, gates, offset)
         if not keys.shape[1]:
             return keys, gates, position
-        previous = getattr(pool, "previous_group", None)
+        previous = pool.previous_group
         # Stacked, so that it is a copy: a slice would keep the whole chunk in memory.
         pool.previous_group = mx.stack([keys[:, -pool.ratio :], gates[:, -pool.ratio :]])
         if previous is None:

@@ -9,7 +9,7 @@ from typing import Any
 import mlx.core as mx
 from mlx import nn
 
-from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
+from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache, pooling_cache_class
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel, streams
 
@@ -43,7 +43,7 @@ class _Block(VlmBlock):
             vars(self.layer.self_attn)["_attend"] = partial(_attend, self.layer.self_attn)
 
     def make_cache(self) -> WrappedCache:
-        from mlx_vlm.models.cache import ArraysCache, KVCache, PoolingCache  # noqa: PLC0415
+        from mlx_vlm.models.cache import ArraysCache, KVCache  # noqa: PLC0415
 
         args, attention = self.args, self.layer.self_attn
         if self.layer.is_linear:
@@ -54,7 +54,7 @@ class _Block(VlmBlock):
             return WrappedCache([KVCache(), None], CacheElements(args.kv_lora_rank))
         width, pool = args.index_head_dim, args.index_kpool
         elements = CacheElements(args.kv_lora_rank + 1 + -(-width // pool), fixed=2 * pool * width)
-        return WrappedCache([KVCache(), KVCache(), PoolingCache(pool), None], elements)
+        return WrappedCache([KVCache(), KVCache(), pooling_cache_class()(pool), None], elements)
 
     def sometimes_read(self) -> Sequence[nn.Module]:
         return () if self.layer.is_linear else (self.layer.self_attn,)

@@ -16,6 +16,7 @@ from meshinfer.engine.mlx.recurrent import fuse_recurrences
 from meshinfer.engine.mlx.tensor_uses import recorded_tensors
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.engine.mlx.vlm.model import VlmModel
+from meshinfer.engine.mlx.vlm.rollback import hook_writers
 from meshinfer.models.formats.extras import VLM_FAMILIES
 
 _IMPORTED_LATE = ("fp8", "models.qwen4_exp.ple_storage", "models.qwen3_5.gated_delta", "models.gated_delta")
@@ -63,7 +64,11 @@ def import_for(config: Mapping[str, Any]) -> Any:
     for name, module in list(sys.modules.items()):
         if name.startswith("mlx_vlm.") and vars(module).get("mx") is mx:
             vars(module)["mx"] = _LAZY_MLX
+            # Without Metal, steps of up to this many tokens read the weights once for each: 1.7 times the time at 8.
+            if "DECODE_BLOCK_SIZE" in vars(module) and not mx.metal.is_available():
+                vars(module)["DECODE_BLOCK_SIZE"] = 1
     fuse_recurrences()
+    hook_writers()
     return utils
 
 
