@@ -40,6 +40,9 @@ _ONE_SEQUENCE = ("deepseek4", "deepseek41", "minimax-m3")
 _COMPRESSING = ("deepseek4", "deepseek41")
 """Their compressors have states, although llama.cpp does not call them recurrent."""
 _TYPES = {"f32": lc.GGML_TYPE_F32, "f16": lc.GGML_TYPE_F16, "q8": lc.GGML_TYPE_Q8_0}
+_RECURRENT_MEMBER = 3
+"""The index of `mem_recr` among the pointers of `llama_memory_hybrid` and `llama_memory_hybrid_iswa`, after the vtable,
+`hparams` and `mem_attn`. Check it for each new version of llama.cpp."""
 _NEW_CONTEXT = "constructing llama_context"
 _BUFFER = re.compile(r"buffer size = +([\d.]+) MiB")
 
@@ -79,7 +82,7 @@ class ContextSize:
     logit_rows: int
     kv_format: KvFormat
     has_spare_id: bool = False
-    """One more sequence id, after the others. It pins a sliding window, or is the scratch id of a model with recurrent states."""
+    """One more sequence id, after the others. It pins windows and recurrent states, and is the scratch id of a model with states."""
     takes_images: bool = False
 
 
@@ -153,6 +156,18 @@ class Context:
     def share(self, source: int, target: int, start: int = 0) -> None:
         """Let `target` use the cells of `source` from position `start` on."""
         lc.llama_memory_seq_cp(self._memory, source, target, start or -1, -1)
+
+    def share_state(self, source: int, target: int) -> None:
+        """Let `target` use the recurrent state of `source`. The next step of either writes its new state to a free cell.
+
+        This addresses a hybrid memory's recurrent part. With an indexer, the whole would share only all cells, and then pool
+        all their keys again.
+        """
+        memory = self._memory
+        assert any(each.kind == "recurrent" for each in self.memories)
+        if len(self.memories) > 1:
+            memory = ctypes.cast(memory, ctypes.POINTER(ctypes.c_void_p))[_RECURRENT_MEMBER]
+        lc.llama_memory_seq_cp(memory, source, target, -1, -1)
 
     def saved_bytes(self, seq_id: int, *, only_state: bool = False) -> int:
         return lc.llama_state_seq_get_size_ext(self._pointer, seq_id, _flags(only_state))

@@ -100,6 +100,9 @@ class SequenceTable:
         """By sequence id. The id of a cache that nobody refers to is freed before the next one is taken."""
         self._clock = itertools.count(1)
         self._pinned: KvSequence | None = None
+        self._pinned_length = 0
+        self.spilled: StateSnapshot | None = None
+        """What was pinned, if a block has needed the spare id since."""
 
     def run(
         self,
@@ -169,6 +172,7 @@ class SequenceTable:
         if cache.parked:
             return cache.parked.state
         assert cache.seq_id is not None
+        self._free_scratch_id()
         return self.context.save_range(cache.seq_id, start, end)
 
     def saved_state(self, cache: KvSequence) -> tuple[State, bool]:
@@ -184,21 +188,44 @@ class SequenceTable:
             raise ProtocolError(f"a KV cache of {length} tokens", expected=f"at most {self.context.size.cells}")
         self.prepare([cache], length - cache.length)
         assert cache.seq_id is not None
+        self._free_scratch_id()
         if not self.context.append(cache.seq_id, state):
             raise failure("llama.cpp cannot load a block", ProtocolError)
         cache.length = length
 
     def pin_window(self, cache: KvSequence | None) -> None:
-        """Keep the cells of this cache's sliding windows as they are now, until the next call.
+        """Keep this cache's sliding windows and recurrent states as they are now, until the next call. Nothing is copied.
 
-        llama.cpp gives a cell that has left its window to any sequence, unless two share it.
+        llama.cpp gives a cell that has left its window to any sequence, and overwrites a state, unless two share them.
         """
-        spare_id = self.context.size.sequences
+        spare_id, traits = self.context.size.sequences, self.context.traits
         if self._pinned is not None:
             self.context.remove(spare_id)
-        self._pinned = cache
-        if cache is not None and cache.seq_id is not None:
-            self.context.share(cache.seq_id, spare_id, max(0, cache.length - self.context.traits.window_tokens))
+        self._pinned, self.spilled = cache, None
+        if cache is None or cache.seq_id is None:
+            return
+        self._pinned_length = cache.length
+        if traits.window_tokens:
+            self.context.share(cache.seq_id, spare_id, max(0, cache.length - traits.window_tokens))
+        if traits.has_state:
+            self.context.share_state(cache.seq_id, spare_id)
+
+    def restore_pinned(self) -> None:
+        """Take the pinned cache, which has recurrent states, back to where it was pinned."""
+        cache = self._pinned
+        assert cache is not None
+        assert cache.seq_id is not None
+        if self.spilled is None:
+            self.context.share_state(self.context.size.sequences, cache.seq_id)
+        self.go_back(cache, self._pinned_length, self.spilled)
+        self.pin_window(None)
+
+    def _free_scratch_id(self) -> None:
+        """Move a pinned state to RAM. That is rare, and an id of its own would cost one more state on the device."""
+        if self._pinned is not None and self.spilled is None and self.context.traits.has_state:
+            spare_id = self.context.size.sequences
+            self.spilled = StateSnapshot(self._pinned_length, self.context.save(spare_id, only_state=True))
+            self.context.remove(spare_id)
 
     def replace_context(self, make: Callable[[], Context], free_bytes: int) -> None:
         """Free the context, and move the caches to a new one as far as they fit. On their way they take at most `free_bytes`."""

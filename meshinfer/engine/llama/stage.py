@@ -4,11 +4,13 @@ Rows are never padded, so the scheduler's layout of batches is ignored. Rejected
 
     full attention      the next step of the session truncates its cache
     sliding windows     the cells that the step pushes out of the window stay pinned until the verdict
-    recurrent states    they are saved before the step; after a rejection they are restored, and the accepted tokens run again,
+    recurrent states    they stay pinned too, on their device; after a rejection the accepted tokens run again from them,
                         if possible in one batch with the next step
 
-llama.cpp could keep a state for each draft token instead (`n_rs_seq`). That takes 16 times the memory of all states, and works for
-few architectures.
+DeepSeek V4 has no second sequence id to pin with, so its small states are saved in RAM.
+
+llama.cpp could keep a state for each draft token instead (`n_rs_seq`), but only for all sequence ids: 2.2 GB for three draft tokens,
+four slots and states of 150 MB. Its copies on the device take a state for each id too, and abort if they cannot be allocated.
 """
 
 from __future__ import annotations
@@ -59,8 +61,9 @@ class _Verification:
 
     control: StepControl
     before: StateSnapshot | None
+    """None: the cache is pinned instead."""
     tokens: Array
-    """Those that have run since `before`."""
+    """Those that have run since."""
     hidden: Array | None
 
     def without(self, count: int) -> _Verification:
@@ -104,7 +107,7 @@ class LlamaStage(PipelineStage):
         return len(self._running)
 
     def read_memory(self) -> MemoryReading:
-        saved = self._verification.before if self._verification else None
+        saved = self._table.spilled or (self._verification.before if self._verification else None)
         active = self._layers.weight_bytes + self._table.context.buffer_bytes + self.sessions.size_bytes
         active += saved.size_bytes if saved else 0
         active += self.draft.size_bytes if isinstance(self.draft, LlamaDraftModel) else 0
@@ -270,16 +273,14 @@ class LlamaStage(PipelineStage):
             return
         self._confirm()
         cache = self._running[step.control.rows[0][0]]
-        if self._traits.shares_pool and not self._traits.has_state:
+        if self._traits.shares_pool:
             self._table.prepare([cache], 0)
             self._table.pin_window(cache)
-            self._verification = step
-        else:  # the inputs may lie in a buffer that the next frame overwrites
-            before, hidden = (
-                step.before or self._table.snapshot(cache),
-                None if step.hidden is None else step.hidden.copy(),
-            )
-            self._verification = _Verification(step.control, before, step.tokens.copy(), hidden)
+        elif step.before is None:
+            step = replace(step, before=self._table.snapshot(cache))
+        # The inputs may lie in a buffer that the next frame overwrites.
+        hidden = None if step.hidden is None else step.hidden.copy()
+        self._verification = replace(step, tokens=step.tokens.copy(), hidden=hidden)
 
     def _confirm(self) -> None:
         self._verification = None
@@ -293,10 +294,13 @@ class LlamaStage(PipelineStage):
         if not 0 < count < length or session not in self._running:
             raise ProtocolError(f"a rollback of {count} tokens", expected=f"1 to {length - 1} of a running session")
         cache, end, accepted = self._running[session], position + length - count, step.without(count)
-        if step.before is None:
-            self._table.go_back(cache, end)
-        else:
+        if step.before:
             step.before.restore(cache)
+        elif self._traits.has_state:
+            self._table.restore_pinned()
+        else:
+            self._table.go_back(cache, end)
+        if cache.length < end:
             if following and _can_take(following, session, end, accepted.tokens.shape[1]):
                 self._accepted = accepted
             else:

@@ -21,6 +21,7 @@ from meshinfer.planning.llama_memory import ARITHMETIC, LlamaNeeds
 from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
+from tests import slow_except
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.tiny_recipes import RECIPES
 from tests.engine.test_conformance import GREEDY, PROMPT, SUBJECTS, WITH_STATE, Model, Pipeline, llama_subject, wanted
@@ -102,6 +103,43 @@ def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
         return run(1, 42, [3], samples=True, operations=trims)
 
     np.testing.assert_allclose(logits_after([9] * 8), logits_after([]), atol=1e-4)
+
+
+@pytest.mark.parametrize("exports", [False, True])
+@pytest.mark.parametrize(
+    "recipe", slow_except(["qwen35", "qwen4exp", "glm5-next", "lfm3", "inkling2_loop", "mamba2", "rwkv7"], ["qwen4exp"])
+)
+def test_recurrent_states_roll_back_without_a_copy(
+    recipe: str, exports: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Before each verdict, a batch of two other sessions moves the states' cells. An exported block needs the id that pins."""
+    model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path), RECIPES[recipe].layers)
+
+    def logits_with(rejected: list[int]) -> Any:
+        (stage,) = Pipeline(model, (), chunk=64).stages
+        lengths, logits, trims = {1: 0, 2: 0, 3: 0}, list[Any](), ()
+
+        def run(sessions: list[int], tokens: list[int], **options: Any) -> Any:
+            rows = tuple((each, lengths[each], len(tokens)) for each in sessions)
+            lengths.update({each: lengths[each] + len(tokens) for each in sessions})
+            control = StepControl(cache=sessions[0], rows=rows, **options)
+            return stage.run(control, stage.token_array([tokens] * len(rows)))
+
+        for each in lengths:
+            start = SessionStart(each, SessionId(str(each)), "origin", 1, 0, 99, (), GREEDY)
+            run([each], prompt_of(each, 20), started=(start,))
+        with monkeypatch.context() as patch:
+            if not exports:
+                patch.delattr(Context, "save")
+            for kept, count in zip((1, 2, 1, 7, 3, 1), rejected, strict=True):
+                logits.append(run([2], [*PROMPT[:kept], *[9] * count], samples=True, operations=trims)[:kept].copy())
+                logits.append(run([3, 1], [kept], samples=True).copy())
+                assert not exports or stage.export_block(1, lengths[1], lengths[1], with_state=True)
+                trims = (CacheOperation("trim", 2, rows=(count,)),) if count else ()
+                lengths[2] -= count
+        return np.concatenate(logits)
+
+    np.testing.assert_allclose(logits_with([15, 1, 3, 0, 4, 0]), logits_with([0] * 6), atol=1e-3)
 
 
 @quick_for("state")
@@ -201,6 +239,7 @@ def converse(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch, **options
     pipeline = Pipeline(model, context=64, **options)
     for records in rounds:
         assert pipeline.run(*records) == [answers[each.session_id][: each.max_new_tokens] for each in records]
+    assert any(step.has_draft_tokens for step in pipeline.steps)
 
 
 @pytest.mark.slow
