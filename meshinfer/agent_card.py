@@ -57,6 +57,7 @@ def first_card(
         keeps_weights=machine.keeps_weights,
         tensor_groups=True,
         rolls_back=True,
+        rolls_back_vlm=True,
         prefill_chunk_tokens=min(settings.prefill_chunk_tokens, 65536),
         encodes_activations=True,
         kv_formats=True,

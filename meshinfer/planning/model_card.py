@@ -344,6 +344,12 @@ def without_mtp(card: ModelCard) -> ModelCard:
     return replace(card, mtp=None, engines=tuple(replace(each, mtp=None) for each in card.engines))
 
 
+def can_drop_drafts(card: ModelCard) -> bool:
+    """`can_speculate`, also for cards that were stored before these models of mlx-vlm had a rollback."""
+    has_gained = card.model_type in ("deepseek_v4", "glm5_next") or card.model_type.startswith("qwen4")
+    return card.can_speculate or (has_gained and card.extra == "vlm" and card.embedder is None)
+
+
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """`card`, to be placed with this draft model, for speculative decoding. The first stage's memory then includes it.
 
@@ -363,7 +369,7 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
             )
         return replace(card, draft=draft, mtp=draft.mtp)
     for each in (card, draft):
-        if not each.can_speculate:
+        if not can_drop_drafts(each):
             raise BadInput(
                 f"{draft.model_id} cannot be the draft model of {card.model_id}: "
                 f"the KV cache of {each.model_id} cannot drop rejected draft tokens",

@@ -198,6 +198,7 @@ class Cluster:
             runner_overhead_bytes=self._overhead_bytes,
             encodes_activations=True,
             rolls_back=True,
+            rolls_back_vlm=True,
             prefill_chunk_tokens=self._settings.get("prefill_chunk_tokens", PREFILL_CHUNK_TOKENS),
             tensor_groups=True,
             stores_cache=True,

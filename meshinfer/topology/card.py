@@ -372,6 +372,8 @@ class NodeCard:
     """Beside a discrete GPU: the RAM that llama.cpp could have used at the agent's start. 0 for earlier releases."""
     prefill_chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, kw_only=True)
     """Its setting. 0: an earlier release, which ignores `Placement.chunk_tokens`."""
+    rolls_back_vlm: bool = field(default=False, kw_only=True)
+    """As `rolls_back`, for the models of the extra `vlm`. Earlier releases cannot."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -57,6 +57,10 @@ def test_a_node_may_have_no_room_for_the_draft_model():
     assert not plan(nodes, with_draft(LARGE, SMALL), WORKLOAD, Constraints()).plans
 
 
+def test_a_card_from_before_the_rollback_of_its_model_takes_a_draft():
+    assert with_draft(replace(LARGE, can_speculate=False, model_type="glm5_next", extra="vlm"), SMALL).draft
+
+
 def test_models_that_cannot_drop_guesses_have_no_draft():
     for pair in ((replace(LARGE, can_speculate=False), SMALL), (LARGE, replace(SMALL, can_speculate=False))):
         with pytest.raises(BadInput, match="cannot drop rejected draft tokens"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshinfer.models.formats.extras import VLM
 from meshinfer.planning.chunks import chunk_cost
 from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
 from meshinfer.planning.model_card import with_kv_format
@@ -86,7 +87,8 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     )
     compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
-    rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
+    nodes = [topology.by_id[node] for node in placement.node_ids]
+    rolls_back = all(node.rolls_back_vlm if held.card.extra == VLM else node.rolls_back for node in nodes)
     is_measured = not any(stage.assumed for stage in predicted.stages)
     return StepsInFlight(
         micro_batches,
