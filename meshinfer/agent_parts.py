@@ -27,7 +27,9 @@ from meshinfer.mesh.address_book import AddressBook
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
+from meshinfer.models.companions import missing_companion
 from meshinfer.models.deletion import TEXT_DIRECTORY
+from meshinfer.models.forms import stored_in
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.store import ModelStore
@@ -52,7 +54,7 @@ from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.power import battery
-from meshinfer.text.text_process import TextProcesses
+from meshinfer.text.text_process import TextProcesses, vocabulary_difference
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.keyring import Keyring
@@ -260,12 +262,13 @@ class AgentParts:
             read_battery=battery,
             is_removed=mesh.is_removed,
             earlier_mesh_ids=tuple(key.mesh_id for key in setup.membership.earlier_keys),
+            has_same_vocabulary=self._has_same_vocabulary,
         )
         self.serving = serving = Serving.of(this_node)
 
         preview = partial(serving.planner.preview, pulls=True)
         self.spreading = Spreading(this_node, preview, files, exchange, store, self._get_model)
-        self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread)
+        self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread, self._missing_companion)
         self.deletions = ModelDeletions(serving, store, self.transfers, self._announce_models)
         self.followed = FollowedModels(serving, store, self.deletions, self.transfers, self._announce_models)
         self.namesakes = Namesakes(serving, store, self.deletions, self._announce_models)
@@ -301,6 +304,13 @@ class AgentParts:
     def _part_info(self, model_id: ModelId) -> ModelInfo | None:
         part = self.parts.find(model_id)
         return part.info if part else None
+
+    async def _has_same_vocabulary(self, one: ModelId, other: ModelId) -> bool:
+        directories = await self.files.text_directory(one), await self.files.text_directory(other)
+        return not await trio.to_thread.run_sync(vocabulary_difference, *directories, abandon_on_cancel=True)
+
+    def _missing_companion(self, model_id: ModelId) -> ModelId | None:
+        return missing_companion(model_id, self.setup.settings, stored_in(self.network.mesh.topology()))
 
     async def _get_model(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         try:

@@ -412,6 +412,8 @@ class Settings:
     """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
     prefill_activations: Literal["int16", "int8"] = field(default="int16", kw_only=True)
     """Precision of a prompt's activations in the CPU kernels. `int8` prefills faster, at a slightly higher loss."""
+    speculative_decoding: bool = field(default=True, kw_only=True)
+    """Off: this node's models and requests use no draft model, MTP head or prompt lookup, and pulls bring none."""
     mtp: bool = field(default=True, kw_only=True)
     """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
     prefill_chunk_tokens: int = _setting(512, minimum=1)

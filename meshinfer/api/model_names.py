@@ -26,7 +26,7 @@ import msgspec
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.catalogue import NAMED_MODELS, held_named, parse_model_name
+from meshinfer.models.catalogue import NAMED_MODELS, held_named, may_mean, parse_model_name
 from meshinfer.models.lineage import shared_id
 from meshinfer.models.ollama_names import LATEST, ollama_id
 from meshinfer.models.sources.other_stores import FoundModel
@@ -281,7 +281,10 @@ def model_with_part(part: str, names: Iterable[str]) -> str | None:
     Raises:
         UnknownModel: several contain it.
     """
-    wanted, candidates = part.strip().removesuffix(LATEST).casefold(), sorted(set(names))
+    wanted, candidates = (
+        part.strip().removesuffix(LATEST).casefold(),
+        sorted({it for it in names if may_mean(part, it)}),
+    )
     bare = _SEPARATORS.sub("", wanted)
     if not bare:
         return None

@@ -160,4 +160,6 @@ def is_same_placement(placement: Any, wanted: Any) -> bool:
     """Whether a running placement has all that `wanted` names, except its id."""
     usual = {"activations": "exact", "kv_cache": ""}  # not in placements of earlier releases
     running = {**usual, **placement}
+    if wanted.get("auto_draft"):  # each load chooses again
+        wanted = {key: value for key, value in wanted.items() if key not in {"auto_draft", "draft", "mtp"}}
     return all(running.get(key) == value for key, value in {**usual, **wanted}.items() if key != "placement_id")

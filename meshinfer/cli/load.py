@@ -85,7 +85,8 @@ def load(
                     return False
                 if not has_engine(running, engines):
                     return False
-                is_wanted = strategy in {None, running["strategy"]} and draft in {None, running.get("draft")}
+                named_draft = None if running.get("auto_draft") else running.get("draft")
+                is_wanted = strategy in {None, running["strategy"]} and draft in {None, named_draft}
                 is_one_stage = running["seats"][0]["end"] == running["layer_count"]  # and sends no activations
                 has_encoding = activations in {None, running.get("activations", "exact")} or is_one_stage
                 has_channel = over in {None, running.get("channel", "libp2p")}
@@ -115,6 +116,8 @@ def load(
             )
         if instance["placement"].get("mtp"):
             err.print("An MTP head proposes draft tokens.")
+        elif instance["placement"].get("auto_draft"):
+            err.print(f"{instance['placement']['draft']} proposes draft tokens.", soft_wrap=True)
         if draft is not None and instance["placement"].get("draft") != draft:
             err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
 

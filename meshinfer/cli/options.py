@@ -257,7 +257,7 @@ DraftOption = Annotated[
         metavar="SMALL",
         parser=model_name,
         autocompletion=mesh_models,
-        show_default="none",
+        show_default="a stored one that suits",
         help="Draft model for speculative decoding: a small model with the same vocabulary, or the model's MTP head. Output stays the same, near ties aside.",
     ),
 ]

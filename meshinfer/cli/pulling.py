@@ -41,6 +41,8 @@ def get_model(
     must_fit: bool = False,
 ) -> ModelInfo:
     """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
+    from meshinfer.models.catalogue import forms_named, parse_model_name
+    from meshinfer.models.companions import missing_companion, pulling_beside
     from meshinfer.models.pull import pull
     from meshinfer.system.power import blocking_sleep_assertion
 
@@ -54,7 +56,11 @@ def get_model(
                 options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}
                 extras, memory_bytes = mesh_offer(api_of(home), api_key)
                 options |= {"mesh_extras": extras, "mesh_memory_bytes": memory_bytes if must_fit else 0}
-                info = pull(what, store, show, as_id=as_id, wheel=wheel, notify=notes.append, **options)
+                held = [each.model_id for each in store.held()]
+                model_id = parse_model_name(what, held) if forms_named(what) else what
+                companion = missing_companion(model_id, settings_of(home), held)
+                with pulling_beside(companion, store.root, show, even_if_stored=check_for_update) as progress:
+                    info = pull(what, store, progress, as_id=as_id, wheel=wheel, notify=notes.append, **options)
             elif trust_code:
                 store.trust_code(info.card.model_id)
             return info

@@ -152,6 +152,19 @@ def alias_of(model_id: str) -> str:
     return _FORM_BY_ID[model_id][0] if model_id in _FORM_BY_ID else ""
 
 
+_HEADS = {row["model_id"]: ModelId(row["head"]) for row in _LISTED if "head" in row}
+KNOWN_HEADS = frozenset(_HEADS.values())
+"""Separate MTP heads. They cannot run alone."""
+_DRAFTS = {row["alias"]: row["draft"] for row in _LISTED if "draft" in row}
+
+
+def companion_of(model_id: str) -> ModelId | None:
+    """The separate MTP head of a known model, or its draft model in the same form."""
+    if draft := _DRAFTS.get(alias_of(model_id)):
+        return next(form.model_id for form in FORMS[draft] if form.name == _FORM_BY_ID[model_id][1].name)
+    return _HEADS.get(model_id)
+
+
 def is_alias(text: str) -> bool:
     """Whether `text` is exactly the alias or id of a model in the catalogue, or of one of its forms."""
     name = text.strip().removesuffix(LATEST).casefold()
@@ -192,8 +205,14 @@ def about_form(alias: str, form_name: str) -> str:
     return about if form_name == MLX_FORM else about.replace("; needs mlx-vlm", "")
 
 
+def may_mean(name: str, model_id: str) -> bool:
+    """False for a head that `name` does not ask for. It would make the short names of its model ambiguous."""
+    return model_id not in KNOWN_HEADS or "mtp" in name.casefold()
+
+
 def held_named(name: str, held: Collection[ModelId]) -> list[ModelId]:
     """The models among `held` that a name in Ollama's form can mean. A GGUF form also answers to its MLX form's names."""
+    held = [each for each in held if may_mean(name, each)]
     twins = {FORMS[alias_of(each)][0].model_id: each for each in held if alias_of(each)}
     return models_named(name, held) or [twins[each] for each in models_named(name, twins)]
 

@@ -23,6 +23,7 @@ from meshinfer.system.async_processes import run_job
 from meshinfer.system.processes import ChildOutput, last_line, module_command, reported_error, run_watched
 from meshinfer.system.signals import exit_code_text
 
+DESCRIBING = "reading the layers of"
 Describe = Callable[[Path, ModelId, ProgressObserver], ModelCard]
 
 _START_SECONDS = 120.0
@@ -49,7 +50,7 @@ def describe(directory: Path, model_id: ModelId, watch: ProgressObserver, *, dig
     """
     size = 0 if digest else sum(path.stat().st_size for path in directory.iterdir())
     known = ["--digest", digest] if digest else []
-    line = _run(["describe", str(directory), model_id, *known], size, f"reading the layers of {model_id}", watch)
+    line = _run(["describe", str(directory), model_id, *known], size, f"{DESCRIBING} {model_id}", watch)
     try:
         card = msgspec.json.decode(line, type=ModelCard, strict=True)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -10,7 +10,8 @@
 A row applies only after those above it, and these are then tried again. So a model that has given up its vision encoder may
 have room for snapshots.
 
-A draft model has no row, because a load never gives it up. An instance that grows or is repaired does.
+Draft models have no row. An automatic one goes before all rows, because it only gets what a plan leaves (`auto_draft`).
+A load never gives up one that a user has named; an instance that grows or is repaired does.
 """
 
 from __future__ import annotations

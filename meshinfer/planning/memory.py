@@ -43,6 +43,9 @@ DRAFT_WINDOW_TOKENS = 2048
 DRAFT_CHUNK_TOKENS = 256
 """The most tokens that a draft model prefills at once. Its sliding windows hold that many more."""
 
+DRAFT_WINDOW_TOKENS = 4096
+"""The most tokens in a draft model's KV cache. Raising it costs memory, and time for each long prompt."""
+
 PROMPTS_AT_ONCE = 4
 """The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first
 tokens of the others."""
@@ -81,7 +84,7 @@ def seat_memory(
     the caller knows whether that seat is freed before this one is loaded.
     """
     seat = placement.seats[seat_index]
-    card = with_vision(card, wanted=placement.vision)
+    card = with_draft_window(with_vision(card, wanted=placement.vision), [node])
     prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     if placement.engine_of(seat) == LLAMA_ENGINE:
         pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
@@ -146,11 +149,19 @@ def with_room_for(node: NodeCard, memory: SeatMemory) -> NodeCard:
     )
 
 
+def with_draft_window(card: ModelCard, nodes: Iterable[NodeCard]) -> ModelCard:
+    """`card` with its draft model's context limited to the window, unless one of `nodes` runs an earlier release."""
+    if card.draft is None or any(node.speculates is None for node in nodes):
+        return card
+    tokens = min(DRAFT_WINDOW_TOKENS, card.draft.max_context_tokens or DRAFT_WINDOW_TOKENS)
+    return replace(card, draft=replace(card.draft, max_context_tokens=tokens))
+
+
 def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
     """Weights and KV caches of the draft model, which the first stage holds as well: it drafts for one session at a time.
 
     Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
-    is counted with it, though only the first one has it. It stops drafting when a session outgrows `context_tokens`.
+    is counted with it, though only the first one has it. `with_draft_window` limits its context.
     While it drafts, it keeps a copy of its recurrent states and sliding windows.
     """
     if (draft := card.draft) is None or draft.is_separate_head:

@@ -15,7 +15,7 @@ from functools import cache, partial
 from meshinfer.planning.cut_points import boundaries, furthest
 from meshinfer.planning.engines import Engines, combinations, engines_on, on_engines
 from meshinfer.planning.llama_memory import LlamaNeeds
-from meshinfer.planning.memory import NodeCapacity, RangeNeeds
+from meshinfer.planning.memory import NodeCapacity, RangeNeeds, with_draft_window
 from meshinfer.planning.model_card import ModelCard, with_kv_format, without_mtp
 from meshinfer.planning.offloads import Offloads
 from meshinfer.planning.workload import Constraints, Workload
@@ -120,6 +120,7 @@ def fits_in_order(
     not. Of `constraints`, only the engine and experts on the disk count.
     """
     card = replace(without_mtp(card), vision=None)  # a placement can do without them
+    card = with_draft_window(card, nodes)
 
     @cache
     def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from meshinfer.planning.engines import MLX_ALONE, Engines
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, with_usable
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, with_draft_window, with_usable
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload
@@ -65,7 +65,7 @@ class PlanQuery:
         """The costs and memory of stages on `nodes`, which are sorted by id."""
         return Problem(
             self.topology,
-            self.card,
+            with_draft_window(self.card, nodes),
             self.workload,
             self.constraints,
             nodes,

@@ -32,7 +32,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.planning.chunks import uploads_experts, with_usual_chunk
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import cut_points, engines_on, offers, on_engines
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_room_for
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_draft_window, with_room_for
 from meshinfer.planning.model_card import ModelCard, draft_of, with_vision, without_mtp
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
@@ -179,7 +179,7 @@ def _first_valid(
 
 
 def _with_seats(old: Placement, seats: Iterable[Seat], card: ModelCard) -> Placement:
-    return replace(old, seats=tuple(seats), channel=DIRECT, draft=draft_of(card))
+    return replace(old, seats=tuple(seats), channel=DIRECT, draft=draft_of(card), auto_draft=None)
 
 
 def _moved(
@@ -293,7 +293,7 @@ def with_engines(
             and {seat.start, seat.end} <= {0, card.layer_count, *cut_points(card, (engine,))}
         )
         if engines:
-            derived = on_engines(with_vision(card, wanted=placement.vision), engines)
+            derived = on_engines(with_vision(with_draft_window(card, [node]), wanted=placement.vision), engines)
             # The devices leave room for an MTP head and for large chunks only if the seat then fits.
             cards = (derived, without_mtp(derived)) if placement.mtp else (without_mtp(derived),)
             for each, tokens in product(cards, chunks):

@@ -152,6 +152,7 @@ def helper_placement(placement: Placement, seats: Sequence[Seat], tokens: int) -
         context_tokens=pool_tokens,
         concurrency=1,
         draft="",
+        auto_draft=None,
         mtp=False,
         vision=False,
         snapshots=0,

@@ -135,6 +135,7 @@ class Serving(NamedTuple):
             nursery.start_soon(self.planner.node_waits.run, name="absent nodes")
             nursery.start_soon(self.planner_client.loads.run, self.planner_client.restore, name="remembered loads")
             nursery.start_soon(self.planner.last_placements.run, name="last placements")
+            nursery.start_soon(self.planner.drafts.run, name="draft models")
             nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")

@@ -130,6 +130,8 @@ class ThisNode:
     """`Mesh.is_removed`."""
     earlier_mesh_ids: tuple[str, ...] = ()
     """Those from before removals."""
+    has_same_vocabulary: Callable[[ModelId, ModelId], Awaitable[bool]] | None = None
+    """Fetches and compares the tokenizers of two models. Raises as `model_path` does."""
 
     async def seat_path(
         self,
@@ -145,7 +147,7 @@ class ThisNode:
         if self.layers_path is None:
             return await self.model_path(placement.model_id, progress)
         seat = placement.seats[seat_index]
-        return await self.layers_path(placement, seat.start, seat.end, progress, can_load, seat.rank, seat.ranks)
+        return await self.layers_path(placement.as_run, seat.start, seat.end, progress, can_load, seat.rank, seat.ranks)
 
     def announce(self, **changes: Any) -> None:
         """Like `update_card`. A card that would be too large is logged: the seats run, but others see the old card."""
@@ -191,6 +193,11 @@ class ThisNode:
             BadInput: it cannot be this model's draft model.
         """
         return with_draft(card, (await self.model_cards.get(ModelId(draft))).card) if draft else card
+
+    def speculates(self, placement: Placement) -> bool:
+        """Whether none of the placement's nodes has switched speculative decoding off."""
+        cards = map(self.mesh.topology().by_id.get, placement.node_ids)
+        return self.settings.speculative_decoding and not any(card and card.speculates is False for card in cards)
 
     @property
     def node_id(self) -> NodeId:

@@ -355,6 +355,10 @@ class Cluster:
             await trio.lowlevel.checkpoint()
             return home
 
+        async def has_same_vocabulary(one: ModelId, other: ModelId) -> bool:
+            await trio.sleep(1.0)
+            return self.models[one].vocab_size == self.models[other].vocab_size
+
         this_node = ThisNode(
             settings=settings,
             transport=transport,
@@ -366,6 +370,7 @@ class Cluster:
             open_channel=self.fabric.open_channel(transport.node_id),
             origin_certificate_der=certificate_of(transport.node_id),
             in_thread=at_once,
+            has_same_vocabulary=has_same_vocabulary,
             with_route=mesh.with_route,
             was_away=mesh.was_away,
             is_removed=mesh.is_removed,

@@ -374,6 +374,9 @@ class NodeCard:
     """Its setting. 0: an earlier release, which ignores `Placement.chunk_tokens`."""
     rolls_back_vlm: bool = field(default=False, kw_only=True)
     """As `rolls_back`, for the models of the extra `vlm`. Earlier releases cannot."""
+    speculates: bool | None = field(default=None, kw_only=True)
+    """Its setting `speculative_decoding`. None: an earlier release, which ignores `Placement.auto_draft`, and gives a draft
+    model the whole context."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

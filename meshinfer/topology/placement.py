@@ -6,7 +6,7 @@ deleted and posted again, and a changed placement has another id.
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from functools import cached_property
 from typing import Annotated, Any, Final, Literal
 
@@ -17,6 +17,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, PlacementId, digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.devices import PoolBytes
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
 Strategy = Literal["pipeline", "tensor", "hybrid"]
@@ -107,6 +108,20 @@ class Seat:
         return self.end - self.start
 
 
+@dataclass(frozen=True, slots=True)
+class AutoDraft:
+    """A draft model or separate MTP head that no user has asked for."""
+
+    model_id: WireModelId
+    is_head: bool = False
+    pool_bytes: PoolBytes = ()
+    """What it adds to its seat in each pool. So neither a lease nor a repair waits for its card."""
+
+    def seat_in(self, placement: Placement) -> Seat:
+        """The seat that runs it."""
+        return placement.leads[-1 if self.is_head else 0]
+
+
 @dataclass(frozen=True)
 class Placement:
     """The seats of a model, and the context length and number of sessions that they reserve memory for."""
@@ -153,10 +168,19 @@ class Placement:
     chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, compare=False)
     """The largest prefill chunk, for which every seat has memory (`planning.chunks`). 0: each node's setting. Not part of
     the id."""
+    auto_draft: AutoDraft | None = field(default=None, compare=False)
+    """It takes only spare memory, and each epoch decides again (`planning.auto_draft`). Not part of the id."""
+
+    @property
+    def as_run(self) -> Placement:
+        """The placement for runners, with `auto_draft` in `draft` and `mtp`."""
+        auto = self.auto_draft
+        return replace(self, draft=auto.model_id, mtp=auto.is_head, auto_draft=None) if auto else self
 
     def to_json(self) -> dict[str, Any]:
         """Its fields, without the defaults of those for engines and KV formats: earlier releases reject unknown fields."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
+        fields.pop("auto_draft", None)
         defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
         defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0, "chunk_tokens": 0}
         for seat, each in zip(self.seats, fields["seats"], strict=True):

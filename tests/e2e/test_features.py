@@ -151,6 +151,29 @@ def test_prompt_lookup_and_a_draft_model_change_no_token(mesh: LocalMesh, tmp_pa
     assert drafted["draft_tokens"]["accepted"] > plain.get("draft_tokens", {}).get("accepted", 0)
 
 
+def test_a_small_stored_model_drafts_without_a_flag_until_it_is_removed(mesh: LocalMesh, tmp_path: Path) -> None:
+    write_weights(write_tiny_text(tmp_path / "large"), "llama", vocab_size=272, intermediate_size=512)
+    write_weights(write_tiny_text(tmp_path / "small"), "llama", vocab_size=272, num_hidden_layers=1)
+    with (tmp_path / "small" / "tokenizer.json").open("a", encoding="utf-8") as file:
+        file.write("\n")  # equal files would need no comparison
+    small, model = add(mesh, tmp_path / "small"), add(mesh, tmp_path / "large")
+
+    def is_planned() -> bool:
+        previews = (get(mesh.url(name), "/instance/previews", model_id=model)["previews"] for name in LAYERS)
+        return all(each[0]["placement"].get("draft") == small for each in previews)
+
+    wait_until(is_planned, PLACE_SECONDS, "both nodes plan with the small model")
+    placement = mesh.place("alpha", 1, 512, {"beta": 5}, model_id=model)["placement"]
+    assert (placement["draft"], placement["auto_draft"]) == (small, True)
+    sampled = {"max_tokens": 60, "temperature": 1, "seed": 1, "ignore_eos": True}
+    drafted, (runner,) = chat(mesh, model, question(30), **sampled), mesh.runners("beta")
+    assert drafted["draft_tokens"]["proposed"] > 0
+    assert HTTP.delete(f"{mesh.url('alpha')}/models/{small}", timeout=PLACE_SECONDS).status_code == 200
+    assert chat(mesh, model, question(30), **sampled)["choices"] == drafted["choices"]
+    assert "draft" not in instances(mesh.url("beta"))[0]["placement"]
+    assert [each["pid"] for each in mesh.runners("beta")] == [runner["pid"]]
+
+
 def test_a_split_model_uses_its_mtp_head(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add(mesh, add_tokenizer(write_checkpoint(tmp_path / "predicting", "qwen3_5", predicts=True)))
     assert split(mesh, model)["mtp"]

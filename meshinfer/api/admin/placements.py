@@ -21,7 +21,8 @@ _OFFLOAD_KEYS = frozenset(Offload.__dataclass_fields__)
 
 
 def placement_to_json(placement: Placement) -> dict[str, Any]:
-    fields = placement.to_json()
+    is_automatic, placement = placement.auto_draft is not None, placement.as_run
+    fields = placement.to_json() | ({"auto_draft": True} if is_automatic else {})
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     fields.pop("snapshots", None)  # follows from the free memory when it is posted
     fields.pop("needed_tokens", None)  # follows from requests
@@ -41,6 +42,8 @@ def placement_from_json(value: Any) -> Placement:
     """
     fields = _known(value, "placement", _PLACEMENT_KEYS)
     claimed = fields.pop("placement_id", None)
+    if fields.pop("auto_draft", False):  # the planner chooses again
+        fields.pop("draft", None)
     seats = fields.get("seats")
     if isinstance(seats, list) and len(seats) <= MAX_SEATS:
         for index, seat in enumerate(seats):

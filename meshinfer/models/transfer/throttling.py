@@ -51,7 +51,7 @@ class RightOfWay:
         is_busy = self._is_any_answering(cards, now)
         placements = {placement.placement_id: placement for placement in own_card.placements}
         loading = (placements.get(seat.placement_id) for seat in own_card.seats if seat.loads)
-        if any(placement and model_id in (placement.model_id, placement.draft) for placement in loading):
+        if any(placement and model_id in (placement.model_id, placement.as_run.draft) for placement in loading):
             return False
         return is_busy
 

@@ -56,6 +56,7 @@ class ModelDeletions:
         assert serving.registry is not None
         self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
         self._store, self._transfers, self._announce = store, transfers, announce
+        self._drop_draft = serving.planner.drop_draft
         self._home = self._node.settings.home
         self._applied: dict[ModelId, int] = {}
         with suppress(OSError, ValueError, msgspec.DecodeError):
@@ -102,7 +103,21 @@ class ModelDeletions:
         for instance in self._instances(model_id):
             with suppress(UnknownInstance):  # another node was faster
                 await self._planner.delete(instance.instance_id)
+        await self._stop_drafting(model_id)
         return True
+
+    async def _stop_drafting(self, model_id: ModelId) -> None:
+        """Let the runners on this machine close an automatic draft model. Windows deletes no open file."""
+        node = self._node
+        for instance in node.instances():
+            auto = instance.placement.auto_draft
+            if auto and auto.model_id == model_id and auto.seat_in(instance.placement).node_id in self._nodes_here():
+                with suppress(MeshinferError):  # the instance has changed meanwhile
+                    await self._drop_draft(instance)
+                    with trio.move_on_after(_ANNOUNCE_SECONDS):
+                        watch = node.mesh.changes()
+                        while (new := node.instance(instance.instance_id)) and new.state != "ready":
+                            await watch.changed()
 
     async def _delete(self, model_id: ModelId) -> DeletionReports:
         own, absences = self._node.own_card(), self._planner.node_waits.absences()
@@ -112,6 +127,7 @@ class ModelDeletions:
         known_ms = [each.pulled_at_ms for each in versions_in(cards, model_id).values()]
         known_ms.append(self._registry.deletions.get(model_id, 0))
         at_ms = await trio.to_thread.run_sync(deletion.deletion_time_ms, self._store, model_id, known_ms)
+        await self._stop_drafting(model_id)
         try:
             here = await trio.to_thread.run_sync(deletion.delete_here, self._store, self._home, model_id)
         except UnknownModel:
@@ -203,6 +219,7 @@ class ModelDeletions:
             is_later = all(each.placement.model_digest.startswith(pulled_again) for each in self._instances(model_id))
             if self._transfers.has(model_id) or not (is_later or await self.free(model_id)):
                 raise Refused("it is in use")
+            await self._stop_drafting(model_id)
             await trio.to_thread.run_sync(self._store.remove_automatic, model_id, is_deleted)
             log.info("deleted this node's copy of %s, which a user has deleted", model_id)
             await self._announce()
@@ -215,9 +232,12 @@ class ModelDeletions:
                 absences.forget(instance.instance_id)
             await self._planner.loads.forget(model_id)
 
-    def _instances(self, model_id: ModelId) -> list[Instance]:
+    def _nodes_here(self) -> set[NodeId]:
         machine_id = self._node.own_card().machine_id
-        here = {card.node_id for card in self._node.mesh.topology().nodes if card.machine_id == machine_id}
+        return {card.node_id for card in self._node.mesh.topology().nodes if card.machine_id == machine_id}
+
+    def _instances(self, model_id: ModelId) -> list[Instance]:
+        here = self._nodes_here()
         return [
             each
             for each in self._node.instances()
@@ -225,7 +245,7 @@ class ModelDeletions:
         ]
 
     def _is_busy(self, model_id: ModelId) -> bool:
-        """A draft model is busy until the model that it serves is unloaded."""
+        """A draft model that a user has named is busy until the model that it serves is unloaded."""
         return any(
             each.sessions or each.state in {"placing", "loading"} or each.placement.model_id != model_id
             for each in self._instances(model_id)

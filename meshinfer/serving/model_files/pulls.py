@@ -96,6 +96,8 @@ class Pull(Transfer):
         self.afterwards: list[Callable[[ModelId], Awaitable[None]]] = []
         """Called when the model is here, before the pull ends."""
         self.in_background = False
+        self.is_optional = False
+        """No user has asked for it, so its failure is not shown."""
         self.ended = trio.Event()
         self.followers = 0
         self.scope = trio.CancelScope()
@@ -110,7 +112,15 @@ class Pull(Transfer):
 class Pulls:
     """The running pulls, and those in the background that failed."""
 
-    def __init__(self, get: Get, transfers: Transfers | None = None, spread: Get | None = None) -> None:
+    def __init__(
+        self,
+        get: Get,
+        transfers: Transfers | None = None,
+        spread: Get | None = None,
+        companion: Callable[[ModelId], ModelId | None] = lambda _: None,
+    ) -> None:
+        """`companion` names the model to pull beside another one (`models.companions`)."""
+        self._companion = companion
         self._get, self._spread = get, spread
         self._transfers = transfers or Transfers()
         self._by_model: dict[ModelId, Pull] = {}
@@ -154,6 +164,7 @@ class Pulls:
             how = "over the mesh" if pull.spreads else "to this node"
             raise Refused(f"{model_id} is being pulled {how} now", do="wait, or cancel that first")
         pull.in_background |= in_background
+        pull.is_optional = False
         return pull
 
     @asynccontextmanager
@@ -181,10 +192,26 @@ class Pulls:
             del self._by_model[model_id]
         return True
 
+    async def _get_with_companion(self, pull: Pull) -> None:
+        companion = self._companion(pull.model_id)
+
+        def bring() -> None:
+            nonlocal companion
+            if companion and companion not in self._by_model and self._nursery:
+                self.begin(companion, in_background=True).is_optional = True
+            companion = None
+
+        def note(progress: Progress) -> None:
+            pull.note(progress)
+            if progress.done_bytes and trio.lowlevel.in_trio_task():
+                bring()
+
+        await (self._spread if pull.spreads and self._spread else self._get)(pull.model_id, note)
+        bring()
+
     async def _get_some_form(self, pull: Pull) -> None:
-        get = self._spread if pull.spreads and self._spread else self._get
         try:
-            await get(pull.model_id, pull.note)
+            await self._get_with_companion(pull)
         except MeshinferError as first:
             other = pull.fallback_id
             if other is None or not is_unavailable(first) or self._by_model.get(pull.model_id) is not pull:
@@ -195,7 +222,7 @@ class Pulls:
             log.warning("%s", pull.notes[-1])
             self._by_model[other], pull.model_id = self._by_model.pop(pull.model_id), other
             try:
-                await get(other, pull.note)
+                await self._get_with_companion(pull)
             except MeshinferError as second:
                 raise error_of_both(first, second) from None
 
@@ -218,7 +245,7 @@ class Pulls:
             pull.error = error
             pull.ended.set()
             # A failure in the background stays visible until somebody has seen it.
-            can_forget = error is None or pull.scope.cancelled_caught or not pull.in_background
+            can_forget = error is None or pull.scope.cancelled_caught or not pull.in_background or pull.is_optional
             if can_forget and self._by_model.get(pull.model_id) is pull:
                 del self._by_model[pull.model_id]
 

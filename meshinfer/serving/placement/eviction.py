@@ -15,6 +15,7 @@ starve the others.
 A pinned model is never evicted, but its KV cache pool shrinks on the same seats. For an embedder, any model's pool shrinks first.
 
 Extra instances of an embedder count as free memory, even if they are busy or pinned: the others take over their work.
+Automatic draft models go before any model does.
 
 `planning.fallbacks` says what is tried before and after evictions. Placing and previews walk the same steps (`_ladders`).
 """
@@ -208,6 +209,9 @@ class Eviction:
                 return await self._first_that_fits(ladder.in_free_memory)
             except NoRoom as error:
                 failure = error
+            if await self._drops_drafts(ladder):
+                with suppress(NoRoom):
+                    return await self._first_that_fits(ladder.in_free_memory)
             try:
                 found = await self._victims(ladder)
             except PinnedInTheWay as error:
@@ -232,6 +236,21 @@ class Eviction:
             raise shortage or failure
         rivals = self._evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
+
+    async def _drops_drafts(self, ladder: _Ladder) -> bool:
+        """Free the automatic draft models of other instances if that saves an eviction or a refusal."""
+        usual, smallest, fits = ladder.in_free_memory[-1], ladder.asks[-1], self._planner.fits
+        drafting = [each for each in self._others(usual.model_id) if each.placement.auto_draft]
+        if drafting and not await fits(usual, (), drafting):
+            evictable = self._evictable(usual.model_id)
+            drafting = [each for each in drafting if each not in evictable]
+            if not drafting or await fits(smallest, evictable) or not await fits(smallest, evictable, drafting):
+                return False
+        for instance in drafting:
+            with suppress(MeshinferError):  # it has changed meanwhile
+                await self._planner.drop_draft(instance)
+            await trio.sleep(NEWS_SECONDS)
+        return bool(drafting)
 
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
         """Evict the extra instances whose memory the best placement needs."""

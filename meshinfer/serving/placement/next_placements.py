@@ -16,6 +16,7 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.auto_draft import beside_draft
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import validate_placement
@@ -62,11 +63,12 @@ class NextPlacements:
         previous: Placement | None = None,
         *,
         leaves_room: bool = False,
+        undrafted: Sequence[Instance] = (),
     ) -> Candidates:
         """Candidates, best first, with the refusals. `silent` nodes are left out, and doubtful ones if possible.
 
         The memory of `freed` instances counts as free, like that of `instance_id`. `previous` and `leaves_room` are as in
-        `Settling`.
+        `Settling`. The automatic draft models of `undrafted` count as free too.
 
         Raises:
             NoRoom: the model only fits with nodes whose runner failed repeatedly and whose back-off has not ended.
@@ -80,6 +82,8 @@ class NextPlacements:
         topology = self._this_node.mesh.topology().without(silent)
         for each in {instance_id, *freed}:
             topology = with_memory_of(topology, each)
+        for other in undrafted:
+            topology = Topology.of((beside_draft(node, other.placement, -1) for node in topology.nodes), topology.links)
         not_backed_off = topology.without({backoff.node_id for backoff in backoffs})
         # A lease on a node that this node cannot reach takes the whole deadline of a call, and then a new plan.
         mesh = self._this_node.mesh

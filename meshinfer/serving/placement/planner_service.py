@@ -51,6 +51,7 @@ from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
+from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.last_placements import LastPlacements
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
@@ -113,6 +114,7 @@ class PlannerService:
         self._candidates = NextPlacements(this_node)
         self._planning = Locks[ModelId]()
         """Serialises the placement of each model."""
+        self.drafts = AutoDrafts(this_node)
         self.node_waits = NodeWaits(this_node)
         self.last_placements = LastPlacements(this_node)
         self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
@@ -152,11 +154,12 @@ class PlannerService:
         held = as_if_everywhere(topology, card) if comes_from_hub or is_in_ollama else topology
         settling = Settling(self._previous(ask, own[0] if own else None), leaves_room=True)
         preview = await self._candidates.preview(held, card, workload, constraints, running, topology, settling)
+        drafting = await self.drafts.added_to(preview.plans, card, held, ask, has_cut=settling.previous is not None)
         puller = on_hub.node_id if on_hub else self._this_node.node_id if is_in_ollama else None
 
         def with_fetches() -> tuple[Plan, ...]:
             of = fetches_in(card, topology, puller)
-            return tuple(replace(each, fetches=of(each.placement)) for each in preview.plans)
+            return tuple(replace(each, fetches=of(each.placement)) for each in drafting)
 
         plans: tuple[Plan, ...] = await self._this_node.in_thread(with_fetches)
         return replace(preview, plans=plans, download=on_hub.model.download if on_hub else None)
@@ -206,8 +209,8 @@ class PlannerService:
             instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
             return await self._place_best(instance_id, epoch, candidates, is_repair=False)
 
-    async def fits(self, ask: Place, evicted: Sequence[Instance]) -> bool:
-        """Whether there would be a placement for `ask` without the `evicted` instances."""
+    async def fits(self, ask: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
+        """Whether there would be a placement for `ask` without the `evicted` instances, and the draft models of others."""
         card = await self._card_for(ask)
         replaced = self.replaceable(ask.model_id) if ask.replaces else []
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
@@ -215,7 +218,8 @@ class PlannerService:
         silent = self._this_node.mesh.doubtful()
         previous = replaced[0].placement if replaced and ask.keeps_order else None
         try:
-            return bool((await self._candidates.best_first(ask, card, instance_id, None, silent, freed, previous))[0])
+            terms = ask, card, instance_id, None, silent, freed, previous
+            return bool((await self._candidates.best_first(*terms, undrafted=undrafted))[0])
         except NoRoom:  # only with nodes in back-off
             return False
 
@@ -335,9 +339,27 @@ class PlannerService:
             return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
 
         epoch, seconds = instance.epoch + 1, LOAD_AHEAD_SECONDS + 2 * transfer_seconds
+        ask = Place(instance.placement.model_id, Workload(), Constraints())
         return await self._place_best(
-            instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance, ahead_seconds=seconds
+            instance.instance_id,
+            epoch,
+            candidates,
+            is_repair=True,
+            still_serving=instance,
+            ahead_seconds=seconds,
+            ask=ask,
         )
+
+    async def drop_draft(self, instance: Instance) -> None:
+        """Free an instance's automatic draft model, in a next epoch with the same runners. Raises as `repair` does."""
+        card = (await self._this_node.model_cards.get(instance.placement.model_id)).card
+
+        async def candidates(silent: frozenset[NodeId]) -> Candidates:
+            plans = await self._candidates.same_seats(card, instance.instance_id, instance.placement, silent)
+            return plans if self._this_node.instance(instance.instance_id, instance.epoch) else (), ()
+
+        async with self._planning.hold(card.model_id):
+            await self._place_best(instance.instance_id, instance.epoch + 1, candidates, is_repair=True, drafts=False)
 
     async def release(self, superseded: Instance) -> None:
         """Free the seats of an epoch that a newer one has replaced. Its responses then continue in the newer one."""
@@ -415,7 +437,9 @@ class PlannerService:
             for instance in others:
                 await self.delete(instance, is_automatic=True)
         epoch = first.epoch + 1
-        return await self._place_best(first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True)
+        return await self._place_best(
+            first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True, ask=ask
+        )
 
     async def _plan_and_place(self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None) -> Placed:
         card = await self._card_for(ask, old)
@@ -435,7 +459,8 @@ class PlannerService:
         )
         if before:  # it may have left the view with its only node, which still holds that epoch
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
-        placed = await self._place_best(instance_id, epoch, fixed, is_repair=old is not None)
+        load = None if old or before or ask.copy_depth else ask
+        placed = await self._place_best(instance_id, epoch, fixed, is_repair=old is not None, ask=load)
         if before and satisfies(before.placement, ask):
             self.substitutes[instance_id] = placed.epoch, before
         return placed
@@ -483,6 +508,8 @@ class PlannerService:
         is_repair: bool,
         still_serving: Instance | None = None,
         ahead_seconds: float = LOAD_AHEAD_SECONDS,
+        ask: Place | None = None,
+        drafts: bool = True,
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
@@ -503,6 +530,8 @@ class PlannerService:
             is_repair: if a repair fails, the layers that it has loaded or taken over are kept for the next one.
             still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
             ahead_seconds: time limit for that.
+            ask: given if seats may load an automatic draft model.
+            drafts: whether they may have one at all.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
@@ -523,6 +552,9 @@ class PlannerService:
                     f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
                     do="" if has_own_remedy else "`meshinfer plan MODEL` shows every candidate with its numbers",
                 )
+            if drafts:
+                has_cut = is_repair or not ask or self._previous(ask, None) is not None
+                plans = await self.drafts.to_lease(instance_id, plans, ask, has_cut=has_cut)
             for candidate in plans:
                 tried = Tried("", epoch)
                 if still_serving:

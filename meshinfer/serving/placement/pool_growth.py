@@ -25,6 +25,7 @@ import trio
 from meshinfer.base.errors import BadInput, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.planning.auto_draft import beside_draft
 from meshinfer.planning.chunks import with_usual_chunk
 from meshinfer.planning.engines import engines_on, free_for
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
@@ -165,6 +166,8 @@ class PoolGrowth:
         ]
         if not asks or len(cards) < len(old.node_ids):
             return asks
+        if not is_needed:
+            cards = [beside_draft(each, old) for each in cards]
         first, usual = asks[0], min(old.snapshots, USUAL_SNAPSHOTS)
         halves = (old.chunk_tokens >> count for count in (1, 2))
         poorer = [replace(old, chunk_tokens=tokens) for tokens in halves if tokens > PREFILL_CHUNK_TOKENS]

@@ -335,9 +335,10 @@ class HeldSeat:
         reserved = (self.placement.context_tokens, self.placement.concurrency)
         # A runner that has been in a group of MLX cannot join another.
         can_link = placement.channel == DIRECT or reserved == (placement.context_tokens, placement.concurrency)
-        has_draft = key.seat_index > 0 or placement.draft in {"", self.placement.draft}
-        if placement.mtp and theirs == placement.leads[-1]:
-            has_draft = self.placement.mtp and placement.draft == self.placement.draft
+        has, wants = self.placement.as_run, placement.as_run
+        has_draft = key.seat_index > 0 or wants.draft in {"", has.draft} or (wants.mtp and not has.draft)
+        if wants.mtp and theirs == placement.leads[-1]:
+            has_draft = has.mtp and wants.draft == has.draft
         elif self.placement.mtp and ours == self.placement.leads[-1] and self.placement.engine_of(ours) == LLAMA_ENGINE:
             return False  # llama.cpp cannot free the head's weights, and the new placement does not count them
         return (

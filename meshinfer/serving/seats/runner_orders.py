@@ -29,7 +29,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
         model_path=str(path),
         instance_id=key.instance_id,
         epoch=key.wire_epoch,
-        placement=placement,
+        placement=placement.as_run,
         seat_index=key.seat_index,
         bind_host=settings.channel_host,
         prefill_chunk_tokens=settings.prefill_chunk_tokens,
@@ -49,7 +49,7 @@ def rebind_order(this_node: ThisNode, held: HeldRunner) -> Rebind:
     key = held.key
     return Rebind(
         key.wire_epoch,
-        held.placement,
+        held.placement.as_run,
         key.seat_index,
         _in_flight(this_node, held),
         _working_bytes(this_node, held),
@@ -69,16 +69,17 @@ def _working_bytes(this_node: ThisNode, held: HeldRunner) -> int:
 def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     """The planner's numbers of steps; None if this is not the first stage, or a node is unknown here."""
     placement, topology = held.placement, this_node.mesh.topology()
-    if placement.embedder:
+    if placement.embedder or held.key.seat_index:
         return None
-    if held.key.seat_index or held.card is None or not topology.by_id.keys() >= set(placement.node_ids):
-        return None
+    speculates, stages = this_node.speculates(placement), len(placement.stages)
+    if held.card is None or not topology.by_id.keys() >= set(placement.node_ids):
+        return None if speculates else StepsInFlight(stages, stages, speculates=False)
     workload = Workload(placement.context_tokens, placement.concurrency)
     chunk_tokens = this_node.settings.prefill_chunk_tokens
     predicted = predict_placement(placement, topology, held.card, workload, chunk_tokens)
     micro_batches = predicted.micro_batches
     if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
-        micro_batches = min(micro_batches, len(placement.stages))
+        micro_batches = min(micro_batches, stages)
     fuses = all(
         placement.kv_format != "f32"  # llama.cpp's flash attention has no float32
         if placement.engine_of(seat) == LLAMA_ENGINE
@@ -96,6 +97,7 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
         fuses,
         compile_seconds,
         rolls_back=rolls_back,
+        speculates=speculates,
         weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic),
         chunk_cost=chunk_cost(held.card, placement, topology.nodes) if is_measured else ChunkCost(),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),

@@ -68,6 +68,11 @@ LISTEN_SECONDS = 5.0
 """From `LoadSeat` until the runner must report its port. A spare takes 0.15 s, with four others on two cores."""
 PROCESS_SECONDS = 45.0
 """The same for a new process, from its start. It takes 1.3 s there, and over 20 s under Wine on busy cores."""
+DRAFT_WAIT_SECONDS = 15.0
+"""The most that an automatic draft model may arrive after a seat's layers: `auto_draft.COPY_SECONDS`, and the time to verify
+and describe it on busy cores."""
+DRAFT_STALL_SECONDS = 5.0
+"""The same for a copy without progress. Both nodes may first have to start their transfer processes."""
 CHAT_LINGER_SECONDS = 1.0
 """Embedders give way for this long after a session. The next turn of a tool-calling client follows at once."""
 
@@ -220,7 +225,9 @@ class SeatRunners:
             with starting.scope:
                 path = await self._nursery.start(self._fetch, files)
                 card = (await self._this_node.model_cards.get(placement.model_id)).card
-                draft_path = await self._draft_path(key, placement)
+                draft_path = await (
+                    self._auto_draft_path(files) if placement.auto_draft else self._draft_path(key, placement)
+                )
                 engine = placement.engine_of(placement.seats[key.seat_index])
                 await self.may_start.wait()
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
@@ -280,6 +287,8 @@ class SeatRunners:
         """The directory of the draft model or separate head; None if this seat has none, or its files are unavailable."""
         if not placement.draft or key.seat_index != placement.stages[-1 if placement.mtp else 0][0]:
             return None
+        if not self._this_node.speculates(placement):
+            return None
         try:
             if (
                 not placement.mtp
@@ -292,6 +301,33 @@ class SeatRunners:
         except (MeshinferError, OSError) as error:
             log.warning("%s continues without its draft model: %s", placement.model_id, error)
             return None
+
+    async def _auto_draft_path(self, files: _Files) -> Path | None:
+        """As `_draft_path`, but None if a copy stalls or is late. It then goes on, for the next load."""
+        auto, seat = files.placement.auto_draft, files.placement.seats[files.key.seat_index]
+        if auto is None or auto.seat_in(files.placement) != seat or self._nursery is None:
+            return None
+        path: Path | None = None
+        waiting = trio.CancelScope(deadline=trio.current_time() + DRAFT_STALL_SECONDS)
+
+        def progressed(done_bytes: int, total_bytes: int) -> None:
+            waiting.deadline = trio.current_time() + DRAFT_STALL_SECONDS if done_bytes < total_bytes else math.inf
+
+        async def copy() -> None:
+            nonlocal path
+            try:
+                path = await self._this_node.model_path(auto.model_id, progressed)
+            except (MeshinferError, OSError) as error:
+                log.info("%s cannot be copied: %s", auto.model_id, error)
+            waiting.cancel()
+
+        self._nursery.start_soon(copy)
+        with waiting:
+            await files.stored.wait()
+            await trio.sleep(DRAFT_WAIT_SECONDS)
+        if path is None:
+            log.info("%s loads without its draft model, whose files are not here", files.placement.model_id)
+        return path
 
     async def _connect(self, connecting: trio.CancelScope, key: SeatKey, placement: Placement, runner: Runner) -> None:
         with connecting:  # passed in, since a rebinding may replace `held.connecting` before this task runs

@@ -184,7 +184,10 @@ class SeatService:
         seat = placement.seats[lease.seat_index]
         drafts = seat.end == placement.layer_count if placement.mtp else seat.start == 0
         card = await self._this_node.with_draft(info.card, placement.draft) if drafts else info.card
-        return seat_memory(card, placement, lease.seat_index, self._this_node.own_card(), chunk).needs
+        needs = seat_memory(card, placement, lease.seat_index, self._this_node.own_card(), chunk).needs
+        if (auto := placement.auto_draft) and auto.seat_in(placement) == seat:
+            return needs | {pool: needs.get(pool, 0) + size for pool, size in auto.pool_bytes}
+        return needs
 
     async def commit(self, ref: SeatRef) -> Done:
         """Start loading what was leased. Raises Refused if there is no lease."""

@@ -281,7 +281,7 @@ class Answering:
             resumed=attempts.is_interrupted or emitted > 0,
             has_grammar=bool(request.grammar),
             shares_caches=request.shares_caches and (has_own_cache or not request.cache_salt),
-            guesses=request.guesses,
+            guesses=request.guesses and self.this_node.settings.speculative_decoding,
             client=request.client,
             outline=request.outline,
             stores_cache=self._stores_cache(),

@@ -1,0 +1,90 @@
+"""Pulls a known model's *companion*: its separate MTP head, or its draft model (`catalogue.toml`).
+
+That pull starts with the model's first bytes, so a refused model brings nothing. A companion has at most a tenth of the size,
+so it has usually arrived or failed long before the model is complete. Its failure is only logged.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Collection, Generator
+from contextlib import contextmanager
+from pathlib import Path
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId
+from meshinfer.base.polling import wait_until
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import KNOWN_HEADS, companion_of, held_as
+from meshinfer.models.engine_jobs import DESCRIBING
+from meshinfer.models.progress import Progress
+from meshinfer.models.pull_process import pull_in_process
+
+log = logging.getLogger(__name__)
+
+STALL_SECONDS = 5.0
+"""Once the model is stored, a command gives up a companion that has made no progress for this long."""
+_POLL_SECONDS = 0.1
+
+
+def missing_companion(model_id: str, settings: Settings, held: Collection[str]) -> ModelId | None:
+    """The companion to pull with a model. None if it is among `held`, or if the settings rule out its use."""
+    companion = companion_of(model_id) if settings.speculative_decoding else None
+    is_wanted = companion and not held_as(companion, held) and (settings.mtp or companion not in KNOWN_HEADS)
+    return companion if is_wanted else None
+
+
+@contextmanager
+def pulling_beside(
+    companion: ModelId | None, root: Path, show: Callable[[Progress], None], *, even_if_stored: bool
+) -> Generator[Callable[[Progress], None]]:
+    """For a command: yields the progress function for the model's pull, and pulls `companion` into `root` meanwhile."""
+    if companion is None:
+        yield show
+        return
+    latest, heard_at, patience_seconds = Progress("", 0, 0), math.inf, math.inf
+
+    def note(progress: Progress) -> None:
+        nonlocal latest, heard_at
+        is_described = progress.what.startswith(DESCRIBING)  # that step counts no bytes
+        if is_described or (progress.what, progress.done_bytes) != (latest.what, latest.done_bytes):
+            latest, heard_at = progress, time.monotonic()
+
+    async def cancel_when_stalled(scope: trio.CancelScope) -> None:
+        await wait_until(lambda: time.monotonic() - heard_at >= patience_seconds, _POLL_SECONDS)
+        scope.cancel()
+
+    async def get() -> None:
+        nonlocal heard_at
+        heard_at = time.monotonic()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_stalled, nursery.cancel_scope)
+            try:
+                await pull_in_process(companion, root, note, check_for_update=False)
+            except (MeshinferError, OSError) as error:
+                log.debug("%s is not pulled: %s", companion, error)
+            nursery.cancel_scope.cancel()
+
+    thread, once = threading.Thread(target=trio.run, args=(get,), name="companion"), threading.Lock()
+
+    def show_model(progress: Progress) -> None:
+        if progress.done_bytes and once.acquire(blocking=False):
+            thread.start()
+        show(progress)
+
+    try:
+        yield show_model
+        if even_if_stored and once.acquire(blocking=False):
+            thread.start()
+        patience_seconds = STALL_SECONDS
+        while thread.is_alive():
+            if latest.total_bytes:
+                show(latest)
+            thread.join(_POLL_SECONDS)
+    finally:
+        patience_seconds = 0.0

@@ -1,0 +1,175 @@
+"""Gives a plan its automatic draft model (`planning.auto_draft`), just before it is leased or shown.
+
+    the seat that would run it         gets
+    ─────────────────────────────────  ─────────────────────────────────────────────────────
+    is loaded, or has a standby        only the one that its runner has
+    loads for a repair or as a copy    none
+    loads otherwise                    the best one that fits, if its files arrive in time
+
+Files that would arrive late are copied while the model serves, for its next load.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import InstanceId, ModelId
+from meshinfer.planning.auto_draft import arrives_in_time, copy_seconds, priced, takes_auto_draft, with_auto_draft
+from meshinfer.planning.model_card import ModelCard, with_draft
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.room import checked
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.stored_drafts import CARDS_SECONDS, StoredDrafts
+from meshinfer.serving.placement.next_placements import with_memory_of
+from meshinfer.serving.placement.planners import possible_planners
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import AutoDraft, Placement, Seat
+from meshinfer.wire.messages import Place
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 5.0
+
+
+class AutoDrafts:
+    """Chooses automatic draft models; `run` starts it."""
+
+    def __init__(self, this_node: ThisNode) -> None:
+        self._node = this_node
+        self._stored: StoredDrafts | None = None
+
+    async def to_lease(
+        self, instance_id: InstanceId, plans: Sequence[Plan], ask: Place | None, *, has_cut: bool
+    ) -> list[Plan]:
+        """`plans` without draft models, after the first one with its own. So a refused lease costs only that.
+
+        Without an `ask`, no runner loads a draft model.
+        """
+        plain, topology = list(map(_plain, plans)), with_memory_of(self._node.mesh.topology(), instance_id)
+        card: ModelCard | None = None
+        if takes_auto_draft(plain[0].placement, topology):
+            with suppress(MeshinferError), trio.move_on_after(CARDS_SECONDS):
+                card = (await self._node.model_cards.get(plain[0].placement.model_id)).card
+        first = await self.added_to(plain[:1], card, topology, ask, has_cut=has_cut) if card else []
+        return [*(each for each in first if each.placement.auto_draft), *plain]
+
+    async def added_to(
+        self, plans: Sequence[Plan], card: ModelCard, topology: Topology, ask: Place | None, *, has_cut: bool
+    ) -> list[Plan]:
+        """`plans`, each with a draft model if it gets one. `has_cut`: the model has been placed before."""
+        if not any(takes_auto_draft(each.placement, topology) for each in plans):
+            return list(map(_plain, plans))
+        drafts = await self._stored.of(card) if ask and self._stored else []
+        query = self._query(topology, card, ask)
+        may_shift = ask is not None and not (has_cut or ask.placement or ask.constraints.layers)
+        return await self._node.in_thread(
+            lambda: [
+                _with_best(query, _plain(each), drafts, self._least_pool(each.placement, ask), may_shift=may_shift)
+                for each in plans
+            ]
+        )
+
+    def _query(self, topology: Topology, card: ModelCard, ask: Place | None) -> PlanQuery:
+        wishes = (ask.workload, ask.constraints) if ask else (Workload(), Constraints())
+        return PlanQuery(topology, card, *wishes, True, self._node.settings.prefill_chunk_tokens).within_memory_limits()
+
+    def _least_pool(self, placement: Placement, ask: Place | None) -> int:
+        """The part of the pool that is needed, or that a user has chosen."""
+        if ask is None or not ask.least_pool_tokens or (ask.placement and not ask.replaces):
+            return placement.pool_tokens
+        usual = self._node.settings.context_tokens
+        chosen = ask.workload.pool_tokens if ask.workload.context_tokens > usual else usual
+        return max(ask.least_pool_tokens if ask.replaces else chosen, placement.needed_tokens + HEADROOM_TOKENS)
+
+    async def run(self) -> None:
+        """Compare vocabularies and copy draft models ahead of the next load, until cancelled."""
+        node, known, tried = self._node, set[tuple[ModelId, str]](), set[InstanceId]()
+        async with trio.open_nursery() as nursery:
+            self._stored = stored = StoredDrafts(node, nursery)
+            while True:
+                cards = node.mesh.topology().nodes if node.own_card().speculates else ()
+                held = {(each.model_id, each.digest) for card in cards for each in (*card.models, *card.parts)}
+                if held - known:
+                    tried.clear()
+                    for model_id, _ in sorted(held):
+                        if node.node_id in possible_planners(node, model_id):
+                            with suppress(MeshinferError, OSError):
+                                await stored.of((await node.model_cards.get(model_id)).card)
+                own = [each for each in node.instances() if node.node_id in each.placement.node_ids] if held else []
+                for instance in own:
+                    if instance.state == "ready" and not instance.sessions and instance.instance_id not in tried:
+                        tried.add(instance.instance_id)
+                        nursery.start_soon(self._copy_ahead, stored, instance)
+                known, tried = held, tried & {each.instance_id for each in own}
+                await trio.sleep(LOOK_SECONDS)
+
+    async def _copy_ahead(self, stored: StoredDrafts, instance: Instance) -> None:
+        """Copy the draft model that this node's seat would run if it had the files."""
+        node, placement = self._node, instance.placement
+        topology = with_memory_of(node.mesh.topology(), instance.instance_id)
+        if placement.auto_draft or not takes_auto_draft(placement, topology):
+            return
+        try:
+            query = self._query(topology, (await node.model_cards.get(placement.model_id)).card, None)
+            drafts = await stored.of(query.card)
+            auto: AutoDraft | None = await node.in_thread(partial(_first_that_fits, query, placement, drafts))
+            is_own = auto and auto.seat_in(placement).node_id == node.node_id
+            if auto and is_own and copy_seconds(auto.model_id, node.node_id, topology):
+                await node.model_path(auto.model_id, lambda _done, _total: None)
+        except (MeshinferError, OSError) as error:
+            log.info("no draft model is copied for %s: %s", placement.model_id, error)
+
+
+def _first_that_fits(query: PlanQuery, placement: Placement, drafts: Sequence[ModelCard]) -> AutoDraft | None:
+    for draft in drafts:
+        auto, plan = priced(query, placement, draft), checked(query, placement)
+        if auto and plan and with_auto_draft(query, plan, auto, placement.needed_tokens + 1, may_shift=False):
+            return auto
+    return None
+
+
+def _with_best(
+    query: PlanQuery, plan: Plan, drafts: Sequence[ModelCard], least_pool_tokens: int, *, may_shift: bool
+) -> Plan:
+    placement, topology = plan.placement, query.topology
+    if not takes_auto_draft(placement, topology):
+        return plan
+    loaded = {seat: _loaded(placement, seat, topology) for seat in (placement.leads[0], placement.leads[-1])}
+    kept = [auto for seat, autos in loaded.items() for auto in autos if auto and auto.seat_in(placement) == seat]
+    possible = filter(None, (priced(query, placement, each) for each in drafts))
+    new = [auto for auto in possible if not loaded[auto.seat_in(placement)] and arrives_in_time(query, plan, auto)]
+    may_shift = may_shift and not any(loaded.values())
+    for auto in (*kept, *new):
+        if found := with_auto_draft(query, plan, auto, least_pool_tokens, may_shift=may_shift):
+            card = next((with_draft(query.card, it) for it in drafts if it.model_id == auto.model_id), query.card)
+            memory = memory_in_turn(card, found.placement.as_run, topology.nodes, query.prefill_chunk_tokens)
+            return replace(found, memory=memory, reason=f"{found.reason}; {auto.model_id} proposes draft tokens"[:512])
+    return plan
+
+
+def _loaded(placement: Placement, seat: Seat, topology: Topology) -> list[AutoDraft | None]:
+    """For each runner that has the layers of `seat`, the automatic draft model of its placement."""
+    node = topology.by_id[seat.node_id]
+    running = {(each.placement_id, each.seat_index) for each in node.seats if each.state not in {"leased", "failed"}}
+    same = (each for each in node.placements if each.model_digest == placement.model_digest and seat in each.seats)
+    standbys = (*(node.backups or ()), *(node.helps or ()))
+    return [
+        *(each.auto_draft for each in same if (each.placement_id, each.seats.index(seat)) in running),
+        *(None for each in standbys if (each.model_id, each.standby) == (placement.model_id, seat)),
+    ]
+
+
+def _plain(plan: Plan) -> Plan:
+    return replace(plan, placement=replace(plan.placement, auto_draft=None)) if plan.placement.auto_draft else plan
