@@ -22,7 +22,7 @@ from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import KNOWN, not_in_mesh, suggested_model
+from meshinfer.models.catalogue import KNOWN, companions_among, not_in_mesh, suggested_model
 
 _Fact = TypeVar("_Fact")
 
@@ -137,7 +137,8 @@ class ModelsApi(Endpoints):
 
     def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts], names: ModelNames) -> dict[str, Any]:
         by_name: dict[str, dict[str, Any]] = {}
-        for entry in sorted(held, key=lambda each: list_rank(facts[each.model_id].capabilities)):
+        later = companions_among(facts)
+        for entry in sorted(held, key=lambda it: (list_rank(facts[it.model_id].capabilities), it.model_id in later)):
             # Released programs look for the id.
             ids = [] if names.is_unlisted(entry.model_id) else [names.name_of_id(entry.model_id)]
             for name in (*names.listed(entry.model_id), *ids):

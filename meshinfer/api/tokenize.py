@@ -28,6 +28,7 @@ from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
+from meshinfer.models.catalogue import companions_among
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.wire.model_records import ModelSettings
@@ -124,7 +125,8 @@ class TokenisingApi(Endpoints):
         cards = await facts_in_time(self._backend.model_card, (entry.model_id for entry in held))
         embedders = {model_id for model_id, card in cards.items() if card.embedder}
         held = [entry for entry in held if entry.model_id not in embedders] or held
-        candidates = [entry for entry in held if entry.instance_state] or held
+        companions = companions_among([entry.model_id for entry in held])
+        candidates = [it for it in held if it.instance_state] or [it for it in held if it.model_id not in companions]
         if len(candidates) != 1:
             raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")
         return candidates[0].model_id

@@ -165,6 +165,11 @@ def companion_of(model_id: str) -> ModelId | None:
     return _HEADS.get(model_id)
 
 
+def companions_among(held: Collection[str]) -> set[str]:
+    """The heads, and the draft models of other `held` models. None of them is a client's default model."""
+    return set(held).intersection([*KNOWN_HEADS, *map(companion_of, held)])
+
+
 def is_alias(text: str) -> bool:
     """Whether `text` is exactly the alias or id of a model in the catalogue, or of one of its forms."""
     name = text.strip().removesuffix(LATEST).casefold()

@@ -27,9 +27,11 @@ from meshinfer.topology.graph import Topology
 from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 from meshinfer_testing.hub_server import HubServer, Reply, hub_server
 from meshinfer_testing.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
+from meshinfer_testing.text import write_tiny_text
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.engine.llama.tiny_models import tiny_model
+from tests.engine.mlx.every_model import write_weights
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
 
@@ -71,6 +73,8 @@ def machine(gguf_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     repositories = {MLX: write_tiny_model(tmp_path / "mlx"), GGUF_REPOSITORY: {"Qwen3-0.6B-Q4_K_M.gguf": gguf_file}}
     with hub_server(repositories) as hub:
         use_hub(monkeypatch, hub.url)
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)  # for the process that pulls a draft model
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub-of-children"))
         machine = Machine(tmp_path / "home", hub)
         monkeypatch.setattr(forms, "own_card", machine.own_card)
         yield machine
@@ -213,3 +217,19 @@ def test_llama_cpp_is_offered_for_a_stored_model_that_would_run_here(
     agent.says("/topology", {"nodes": {"a": {}}})
     forms.advise_if_slow("smollm2-135m", agent.url, "", machine.home)
     assert installed == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("exists", "setting"), [(True, "true"), (False, "true"), (True, "false")])
+def test_a_pull_brings_the_draft_model_if_it_can(
+    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool, setting: str
+):
+    large, small = FORMS["qwen3-8b"][0].model_id, write_tiny_text(tmp_path / "small")
+    write_weights(small, "llama", vocab_size=272)
+    assert machine.run("config", "set", "speculative_decoding", setting).exit_code == 0
+    with hub_server({large: tmp_path / "mlx", **({MLX: small} if exists else {})}) as hub:
+        use_hub(monkeypatch, hub.url)
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        assert machine.run("pull", "qwen3-8b:mlx").exit_code == 0
+    assert machine.stored() == ([MLX, large] if exists and setting == "true" else [large])
+    assert not store_of(machine.home).unfinished()

@@ -9,16 +9,20 @@ from typing import Any
 import pytest
 import trio
 
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.auto_draft import suitable_drafts
-from meshinfer.planning.model_card import EmbedderCard, LayerCard, ModelCard, MtpCard, TensorBytes
+from meshinfer.planning.auto_draft import priced, suitable_drafts, with_auto_draft
+from meshinfer.planning.memory import seat_memory
+from meshinfer.planning.model_card import EmbedderCard, LayerCard, ModelCard, MtpCard, TensorBytes, with_draft
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.room import checked
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cards import model_card
+from meshinfer.testing.cards import model_card, node_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated
 from tests.sim.whole_agents import simulate
@@ -98,8 +102,8 @@ def test_it_takes_spare_pool_and_gives_way_to_needed_context() -> None:
     async def scenario(cluster: Cluster) -> None:
         assert (await served(cluster)).auto_draft
         before = runners(cluster)
-        assert (await served(cluster, 2500)).auto_draft
-        assert not (await served(cluster, 4000)).auto_draft
+        assert (await served(cluster, 4000)).auto_draft
+        assert not (await served(cluster, 7000)).auto_draft
         assert runners(cluster) == before
 
     model = model_card((1000 * MIB,) * 8, kv_elements_per_token=8192)
@@ -122,6 +126,26 @@ def test_a_repair_uses_the_standby_and_loads_no_draft_model(victim: int) -> None
         assert survivors < runners(cluster)
 
     simulate(mesh(6500, SMALL), scenario, 4)
+
+
+@pytest.mark.parametrize("may_shift", [True, False])
+def test_only_a_first_cut_makes_room(may_shift: bool) -> None:
+    topology = Topology.of([node_card("a", 4100 * MIB), node_card("b", 5500 * MIB)], ())
+    query = PlanQuery(topology, LARGE, WORKLOAD, Constraints())
+    seats = Seat(NodeId("a"), 0, 4), Seat(NodeId("b"), 4, 8)
+    full = Placement(LARGE.model_id, LARGE.digest, 8, "pipeline", DIRECT, 256, 1, seats)
+    plan, auto = checked(query, full), priced(query, full, SMALL)
+    assert plan
+    assert auto
+    found = with_auto_draft(query, plan, auto, 256, may_shift=may_shift)
+    assert (found and found.placement.seats[0].end) == (3 if may_shift else None)
+
+
+def test_a_named_draft_model_is_priced_with_its_window_except_on_earlier_releases() -> None:
+    card = with_draft(LARGE, named("small", 400, kv_elements_per_token=64))
+    long = Placement(LARGE.model_id, LARGE.digest, 8, "pipeline", DIRECT, 32_768, 1, (Seat(NodeId("a"), 0, 8),))
+    new, old = (seat_memory(card, long, 0, node_card("a", speculates=it), 512).cache_bytes for it in (True, None))
+    assert old == 8 * new > 0
 
 
 def test_it_goes_before_a_model_is_evicted() -> None:

@@ -28,7 +28,7 @@ from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
-from meshinfer.models.catalogue import not_in_mesh
+from meshinfer.models.catalogue import companions_among, not_in_mesh
 from meshinfer.models.modelfile import format_modelfile, format_parameters
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
@@ -78,9 +78,10 @@ class OllamaModelsApi(Endpoints):
         cards = await self._cards({entry.model_id for entry in held})
 
         def answer() -> dict[str, Any]:
+            later = companions_among([entry.model_id for entry in held])
             models = [
                 {**_about(name, meant, entry, *cards.get(entry.model_id, (None, 0))), "modified_at": self._date(meant)}
-                for entry in held
+                for entry in sorted(held, key=lambda each: each.model_id in later)
                 for name, meant in names.listed(entry.model_id).items()
             ]
             return {"models": sorted(models, key=lambda each: list_rank(each.get("capabilities", ())))}

@@ -11,6 +11,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
+from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import Progress, noted, running_pulls
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfer, Transfers
@@ -66,4 +67,24 @@ async def test_a_pull_of_another_node_is_cancelled() -> None:
         assert await remote.cancel(MODEL, NodeId("ben"))
         assert pull.ended.is_set()
         assert not await remote.cancel(MODEL, NodeId("ben"))
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_failing_companion_neither_delays_a_pull_nor_stays_listed() -> None:
+    head, fails = ModelId("owner/head"), trio.Event()
+
+    async def get(model_id: ModelId, _progress: object) -> None:
+        if model_id == head:
+            await fails.wait()
+            raise UnknownModel("the hub has no such repository")
+
+    pulls = Pulls(get, companion={MODEL: head}.get)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pulls.run)
+        await trio.testing.wait_all_tasks_blocked()
+        await pulls.begin(MODEL, in_background=True).wait()
+        assert [each.model_id for each in pulls.all()] == [head]
+        fails.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert pulls.all() == ()
         nursery.cancel_scope.cancel()
