@@ -281,10 +281,8 @@ def model_with_part(part: str, names: Iterable[str]) -> str | None:
     Raises:
         UnknownModel: several contain it.
     """
-    wanted, candidates = (
-        part.strip().removesuffix(LATEST).casefold(),
-        sorted({it for it in names if may_mean(part, it)}),
-    )
+    wanted = part.strip().removesuffix(LATEST).casefold()
+    candidates = sorted({name for name in names if may_mean(part, name)})
     bare = _SEPARATORS.sub("", wanted)
     if not bare:
         return None

@@ -63,11 +63,12 @@ def test_the_last_stage_fetches_the_head_also_after_a_failover(tmp_path: Path):
         assert second["draft_tokens"]["proposed_by_mtp"] > 0
 
 
-def test_a_separate_head_is_a_draft_model(tmp_path: Path):
+@pytest.mark.parametrize("options", [{"draft": "head"}, {}], ids=["named", "found"])
+def test_a_separate_head_is_a_draft_model(tmp_path: Path, options: dict[str, str]):
     model = write_checkpoint(tmp_path / "tiny", "qwen3_5", bits=8, predicts=True)
     store = pull(tmp_path, model, separate_head(model, tmp_path / "head"))
     with local_mesh(tmp_path, store, NAMES[:2]) as mesh:
-        place(mesh, {"alpha": 3, "beta": 2}, draft="head")
+        place(mesh, {"alpha": 3, "beta": 2}, **options)
         drafts = chat(mesh, "beta")["draft_tokens"]
         assert drafts["proposed_by_mtp"] > 0 < drafts["accepted"]
         refused = meshinfer("load", "head", home=tmp_path / "beta")

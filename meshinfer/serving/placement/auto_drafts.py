@@ -155,7 +155,8 @@ def _with_best(
         if found := with_auto_draft(query, plan, auto, least_pool_tokens, may_shift=may_shift):
             card = next((with_draft(query.card, it) for it in drafts if it.model_id == auto.model_id), query.card)
             memory = memory_in_turn(card, found.placement.as_run, topology.nodes, query.prefill_chunk_tokens)
-            return replace(found, memory=memory, reason=f"{found.reason}; {auto.model_id} proposes draft tokens"[:512])
+            name = f"the MTP head {auto.model_id}" if auto.is_head else auto.model_id
+            return replace(found, memory=memory, reason=f"{found.reason}; {name} proposes draft tokens"[:512])
     return plan
 
 

@@ -33,6 +33,7 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
+from meshinfer.planning.auto_draft import beside_draft
 from meshinfer.planning.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import with_pool
@@ -260,7 +261,8 @@ class Eviction:
                 ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=extras
             )
             if preview.plans:
-                cards = self._this_node.mesh.topology().by_id
+                best = preview.plans[0].placement  # nothing is evicted for its automatic draft model
+                cards = {each.node_id: beside_draft(each, best, -1) for each in self._this_node.mesh.topology().nodes}
                 short = {
                     seat.node_id
                     for seat in preview.plans[0].memory
