@@ -39,12 +39,11 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
 
-DRAFT_WINDOW_TOKENS = 2048
 DRAFT_CHUNK_TOKENS = 256
 """The most tokens that a draft model prefills at once. Its sliding windows hold that many more."""
 
-DRAFT_WINDOW_TOKENS = 4096
-"""The most tokens in a draft model's KV cache. Raising it costs memory, and time for each long prompt."""
+DRAFT_WINDOW_TOKENS = 2048
+"""The most tokens in a draft model's KV cache. At 4,096, that of Qwen3-0.6B would be larger than its weights."""
 
 PROMPTS_AT_ONCE = 4
 """The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first

@@ -12,7 +12,7 @@ from meshinfer.serving.instances import instances
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, node_card
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT, AutoDraft, Placement, Seat
 from meshinfer.topology.speculation import NO_ROLLBACK, NOT_FASTER, NOT_LOADED, SWITCHED_OFF, SpeculationReport
 
 ALONE = Placement(MODEL_ID, MODEL_DIGEST, 8, "pipeline", DIRECT, 512, 1, (Seat(NodeId("a"), 0, 8),))
@@ -23,6 +23,7 @@ DRAFT, MTP = {"draft": "small"}, {"mtp": True}
     ("placed", "report", "text"),
     [
         (DRAFT, None, ""),
+        ({"auto_draft": AutoDraft(MODEL_ID)}, SpeculationReport(), f"{MODEL_ID}, prompt lookup"),
         ({}, SpeculationReport(4, 3), "prompt lookup only (75% accepted); no draft model is placed"),
         (DRAFT, SpeculationReport(4, 3, 10, 6), "small (60% accepted), prompt lookup (75% accepted)"),
         (DRAFT, SpeculationReport(obstacle=NOT_LOADED), "prompt lookup only; the draft model could not be loaded"),

@@ -145,7 +145,7 @@ def test_a_named_draft_model_is_priced_with_its_window_except_on_earlier_release
     card = with_draft(LARGE, named("small", 400, kv_elements_per_token=64))
     long = Placement(LARGE.model_id, LARGE.digest, 8, "pipeline", DIRECT, 32_768, 1, (Seat(NodeId("a"), 0, 8),))
     new, old = (seat_memory(card, long, 0, node_card("a", speculates=it), 512).cache_bytes for it in (True, None))
-    assert old == 8 * new > 0
+    assert old == 16 * new > 0
 
 
 def test_it_goes_before_a_model_is_evicted() -> None:

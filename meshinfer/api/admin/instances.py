@@ -527,7 +527,7 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
 
 
 def _speculation_field(instance: Instance) -> dict[str, Any]:
-    first, placement = instance.reports[0], instance.placement
+    first, placement = instance.reports[0], instance.placement.as_run
     if instance.state != "ready" or first is None or (report := first.speculation) is None:
         return {}
     sources = [] if report.obstacle in {SWITCHED_OFF, NO_ROLLBACK} else ["prompt_lookup"]
