@@ -73,7 +73,6 @@ def machine(gguf_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     repositories = {MLX: write_tiny_model(tmp_path / "mlx"), GGUF_REPOSITORY: {"Qwen3-0.6B-Q4_K_M.gguf": gguf_file}}
     with hub_server(repositories) as hub:
         use_hub(monkeypatch, hub.url)
-        monkeypatch.setenv("HF_ENDPOINT", hub.url)  # for the process that pulls a draft model
         monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub-of-children"))
         machine = Machine(tmp_path / "home", hub)
         monkeypatch.setattr(forms, "own_card", machine.own_card)
@@ -229,7 +228,6 @@ def test_a_pull_brings_the_draft_model_if_it_can(
     assert machine.run("config", "set", "speculative_decoding", setting).exit_code == 0
     with hub_server({large: tmp_path / "mlx", **({MLX: small} if exists else {})}) as hub:
         use_hub(monkeypatch, hub.url)
-        monkeypatch.setenv("HF_ENDPOINT", hub.url)
         assert machine.run("pull", "qwen3-8b:mlx").exit_code == 0
     assert machine.stored() == ([MLX, large] if exists and setting == "true" else [large])
     assert not store_of(machine.home).unfinished()

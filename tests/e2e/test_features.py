@@ -144,11 +144,16 @@ def test_prompt_lookup_and_a_draft_model_change_no_token(mesh: LocalMesh, tmp_pa
     assert repeating["draft_tokens"]["accepted"] > 0
     sampled = {"max_tokens": 100, "temperature": 1, "seed": 1, "ignore_eos": True}
     plain = chat(mesh, model, question(30), **sampled)
+    letters = {"max_tokens": 100, "temperature": 1, "seed": 1, "structured_outputs": {"regex": "[ -~]{80}"}}
+    constrained = chat(mesh, model, question(30), **letters)
     mesh.delete_all("alpha")
     split(mesh, model, draft=draft)
     drafted = chat(mesh, model, question(30), **sampled)
     assert drafted["choices"] == plain["choices"]
     assert drafted["draft_tokens"]["accepted"] > plain.get("draft_tokens", {}).get("accepted", 0)
+    with_grammar = chat(mesh, model, question(30), **letters)
+    assert with_grammar["choices"] == constrained["choices"]
+    assert with_grammar["draft_tokens"]["accepted"] > 0
 
 
 def test_a_small_stored_model_drafts_without_a_flag_until_it_is_removed(mesh: LocalMesh, tmp_path: Path) -> None:

@@ -27,5 +27,6 @@ def use_home(monkeypatch: pytest.MonkeyPatch, user: Path) -> None:
 
 def use_hub(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     """Set HF_ENDPOINT, which the library reads when it is imported."""
+    monkeypatch.setenv("HF_ENDPOINT", url)  # for child processes, such as the pull of a draft model
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
