@@ -53,6 +53,8 @@ class LookupBudget:
     def __init__(self) -> None:
         self.times = StepTimes()
         self._credit = FREE_CREDIT_STEPS
+        self._switching_cost = 0.0
+        """`StepTimes.switching_cost` before the latest step."""
 
     @property
     def most_tokens(self) -> int:
@@ -63,12 +65,14 @@ class LookupBudget:
 
     def step_took(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
         """A step of a session that runs alone was answered after that time."""
+        self._switching_cost = self.times.switching_cost
         self.times.observe(draft_tokens, seconds, after_rollback=after_rollback)
 
     def answered(self, draft_tokens: int, accepted: int) -> None:
         """Account for a decode step with that many draft tokens from prompt lookup, perhaps none."""
         cost = self.times.cost(draft_tokens, accepted < draft_tokens) - 1
         cost = min(cost, 1 + draft_tokens)  # a slower step was an outlier, such as one that compiled a kernel
+        cost += self._switching_cost if draft_tokens else 0.0
         allowance = MOST_LOSS if self._credit < FREE_CREDIT_STEPS else 0.0
         self._credit = min(MOST_CREDIT_STEPS, self._credit + allowance + accepted - cost)
 

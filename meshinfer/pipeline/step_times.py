@@ -52,8 +52,8 @@ class StepTimes:
         self._slower_steps = 0
         """What is left of `_RETURN_STEPS`."""
         self._delays: dict[int, float] = {}
-        """By draft length: the error of its latest step, if that was far too slow. Only a second such step counts."""
-        self._latest_length = 0
+        """For each kind of step, by its index: the error of its latest step, if that was far too slow. Only a second such step counts."""
+        self._latest_kind = _LEVEL
         self.forget_level()
 
     def forget_level(self) -> None:
@@ -103,31 +103,32 @@ class StepTimes:
         """A step was answered after that time."""
         if seconds <= 0:
             return
+        kind = min(draft_tokens, MOST_GUESSED) or (_RETURN if self._slower_steps else _LEVEL)
         terms = np.zeros(len(_PRIOR))
-        terms[_LEVEL] = terms[min(draft_tokens, MOST_GUESSED)] = 1
-        terms[_ROLLBACK], terms[_RETURN] = after_rollback, self._slower_steps > 0 and not draft_tokens
+        terms[_LEVEL] = terms[kind] = 1
+        terms[_ROLLBACK] = after_rollback
         self._uncompared_steps = self._uncompared_steps + 1 if draft_tokens or self._slower_steps else 0
         self._slower_steps = _RETURN_STEPS if draft_tokens else max(0, self._slower_steps - 1)
-        self._update(terms, math.log(seconds), draft_tokens)
+        self._update(terms, math.log(seconds), kind)
         self._factors = np.exp(self._state).tolist()
 
-    def _update(self, terms: NDArray[np.float64], measured: float, length: int) -> None:
+    def _update(self, terms: NDArray[np.float64], measured: float, kind: int) -> None:
         state, covariance = self._state, self._covariance
         state[1:] += (1 - _MEMORY) * (_PRIOR[1:] - state[1:])
         covariance += (1 - _MEMORY) * (_PRIOR_COVARIANCE - covariance)
         covariance[_LEVEL, _LEVEL] += _DRIFT**2
         error = measured - float(terms @ state)
         limit = _OUTLIER_DEVIATIONS * math.sqrt(covariance[_LEVEL, _LEVEL] + _NOISE**2)
-        before = self._delays.get(length) or self._delays.get(self._latest_length)
-        self._delays[length], self._latest_length = error if error > limit else 0.0, length
+        before = self._delays.get(kind) or self._delays.get(self._latest_kind)
+        self._delays[kind], self._latest_kind = error if error > limit else 0.0, kind
         if error > limit:
             if not before:  # a stall of the link, or a kernel that was compiled
                 return
             error = min(before, error)
         if abs(error) > limit:  # the load has changed, or drafts cost more than was assumed
-            covariance[_LEVEL, _LEVEL] += (error / 4 if length and error > 0 else error) ** 2
+            covariance[_LEVEL, _LEVEL] += (error / 4 if kind != _LEVEL and error > 0 else error) ** 2
         shared = covariance @ terms
         gain = shared / (float(terms @ shared) + _NOISE**2)
         state += gain * error
         covariance -= np.outer(gain, shared)
-        self._plain_steps += not length
+        self._plain_steps += kind in (_LEVEL, _RETURN)

@@ -66,6 +66,13 @@ def test_drafts_begin_when_steps_were_measured():
     assert length.next(10) == MOST_DRAFTED
 
 
+def test_slow_steps_after_a_draft_count_as_its_cost():
+    times = StepTimes()
+    for count, seconds in (*[(0, 1.0)] * 6, (2, 2.0), (0, 1.8), (0, 2.2), (0, 1.0)) * 10:
+        times.observe(count, seconds, after_rollback=False)
+    assert times.switching_cost == pytest.approx(2.0, rel=0.25)
+
+
 def test_a_longer_context_does_not_count_as_a_cost_of_drafts():
     times = StepTimes()
     for plain, lengths in ((0.03, (0, 0, 0, 3, 3, 15)), (0.12, (3, 3, 15))):
