@@ -26,9 +26,9 @@ _REMEMBERED = 9
 _WEIGHT = 0.95
 """Weight of earlier steps in the acceptance rate, for each step since. Rejections come in runs, which must not cause a pause."""
 _USUAL_ACCEPTANCE = 0.7
-"""SmolLM2-135M for 1.7B has 0.5 to 0.7 on prose, and 0.85 on code."""
+"""The prior. SmolLM2-135M, drafting for 1.7B, reaches 0.5 to 0.7 on prose, and 0.85 on code."""
 _TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
-"""That rate weighs as many verified tokens at the start of a session, and after a pause."""
+"""The prior's weight in verified tokens: at the start of a session, and after a pause."""
 
 
 class DraftLength:
@@ -45,7 +45,7 @@ class DraftLength:
         self._assume(_TRUSTED_TOKENS)
 
     def begin(self) -> None:
-        """Another session begins. A model that has not paid stays in doubt, or each short answer would lose some steps."""
+        """Begin another session. Part of a pause carries over, or a poor draft model would slow every short answer."""
         self._position = None
         self._pause_left //= PAUSE_FACTOR
         self._times.forget_level()
@@ -78,7 +78,7 @@ class DraftLength:
         self._steps += 1
 
     def speedup(self, drafted: int | None = None) -> float:
-        """Expected of the next step: with a new draft, or with that many tokens that are `drafted` already."""
+        """The next step's expected speedup: with a new draft, or with that many tokens that are `drafted` already."""
         if drafted is None:
             return self._best()[1]
         return self._times.best_length([self._accepted / self._verified] * drafted)[1]

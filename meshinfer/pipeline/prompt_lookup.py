@@ -38,7 +38,7 @@ _RESUMED_TOKENS = 3
 """A match there counts as that much longer. With more, chance matches displace the right one."""
 _MATCH_LENGTHS = (2, 3, 4, 5, 8, 16, 32)
 _USUAL_ACCEPTANCE = (0.25, 0.4, 0.5, 0.7, 0.85, 0.93, 0.97)
-"""Of the token after a match of at least that length. A session begins with these rates."""
+"""The prior acceptance rate after a match of at least that length."""
 _SHARED_COST = 0.3
 """Further cost of a draft token while other sessions wait for the same stages, in steps."""
 
@@ -86,7 +86,7 @@ class _SuffixMatches:
         self._length_at = np.zeros(self._count + 1, np.int32)
         """By position: the length of the match that ends before it."""
         self._ends = np.zeros(0, np.intp)
-        """Where that is not 0."""
+        """The positions with a match."""
 
     def add(self, token_id: int) -> None:
         if self._count == len(self._ids):
@@ -135,7 +135,7 @@ class PromptLookup:
         self._broke_off: tuple[int, int] | None = None
         """Where the latest copy ended, in its source and in itself, while it may resume."""
         self._replacements: dict[int, tuple[list[int], list[int]]] = {}
-        """Tokens of a source and what a copy had instead, by the first of them."""
+        """Replaced tokens and their replacement, keyed by the first replaced token."""
         self._acceptance = list(_USUAL_ACCEPTANCE)
         self.extend(token_ids[-_FOLLOWED_TOKENS:])
         self._acceptance, self._replacements = list(_USUAL_ACCEPTANCE), {}  # the model has not written the prompt
@@ -147,7 +147,7 @@ class PromptLookup:
 
     @property
     def speedup(self) -> float:
-        """Expected of a step with the `guess`."""
+        """The expected speedup of a step with this draft."""
         return self._best_length()[1]
 
     def guess(self) -> list[int]:

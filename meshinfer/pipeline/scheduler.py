@@ -109,10 +109,11 @@ class Scheduler:
         )
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
-        self._obstacle = "" if speculates else NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self.drafts = _draft_source(load, stepper) if speculates else DraftSource()
-        if speculates and placement.draft and not self.drafts.has_model:
-            self._obstacle = NOT_LOADED
+        if speculates:
+            self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
+        else:
+            self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
@@ -274,8 +275,9 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
-        is_copying = any(pending.control.has_draft_tokens for pending in self._pending)  # the model may not be needed
-        if not is_copying and (only := self._only_text()) and self.drafts.is_behind(*only):
+        # While prompt lookup drafts, the draft model need not catch up.
+        is_verifying = any(pending.control.has_draft_tokens for pending in self._pending)
+        if not is_verifying and (only := self._only_text()) and self.drafts.is_behind(*only):
             self._pending.may_be_noticed_late()
             return PrefillDraft(*only)
         _, since, allowed = self._pending.oldest_due()
@@ -291,7 +293,7 @@ class Scheduler:
         return self._batches.may_run_ahead(control.cache)
 
     def _only_text(self) -> tuple[int, Sequence[int]] | None:
-        """`MicroBatches.only`, as a draft source reads it. None without one."""
+        """`MicroBatches.only`, as a draft source reads it. None without a draft model or MTP head."""
         only = self._batches.only if self.drafts.has_model else None
         return only and (only[0], with_placeholders(only[1], self._running[only[0]].record.images))
 

@@ -47,7 +47,7 @@ class DraftSource:
         return False
 
     def speedup(self) -> float:
-        """Expected of the next step, if it has this source's draft."""
+        """The next step's expected speedup with this source's draft."""
         return 1.0
 
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
@@ -177,9 +177,8 @@ class Drafting(DraftSource):
         """Begin a new window if this one is full, or far behind. Returns whether the draft model can follow it."""
         if len(tokens) - self._skipped + MOST_DRAFTED <= DRAFT_WINDOW_TOKENS:
             window = self._window(tokens)
-            if self._draft.uncached(window) <= 1.5 * _NEW_WINDOW_TOKENS and self._draft.can_follow(
-                window, MOST_DRAFTED
-            ):
+            is_near = self._draft.uncached(window) <= 1.5 * _NEW_WINDOW_TOKENS
+            if is_near and self._draft.can_follow(window, MOST_DRAFTED):
                 return True
         self._skipped = max(0, len(tokens) - _NEW_WINDOW_TOKENS)
         self._draft.forget()

@@ -52,12 +52,12 @@ class StepTimes:
         self._slower_steps = 0
         """What is left of `_RETURN_STEPS`."""
         self._delays: dict[int, float] = {}
-        """For each kind of step, by its index: the error of its latest step, if that was far too slow. Only a second such step counts."""
+        """The latest outlier of each kind of step, or 0. The filter ignores it unless a second one follows."""
         self._latest_kind = _LEVEL
         self.forget_level()
 
     def forget_level(self) -> None:
-        """The next steps may take any time, as those of a session with another context."""
+        """Reset the level for a new session, whose context changes the time of every step."""
         self._covariance[_LEVEL, _LEVEL] += 100.0
         self._plain_steps = min(self._plain_steps, LEAST_MEASURED - 1)
 

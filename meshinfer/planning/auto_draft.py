@@ -150,7 +150,7 @@ def with_auto_draft(
 
 
 def _shifted(query: PlanQuery, plan: Plan, wanted: Placement, reduced: Topology) -> Plan | None:
-    """`wanted` with cuts that fit into the `reduced` memory, if they are as good as those of `plan`."""
+    """Shift the cuts of `wanted` to fit the `reduced` memory. None if the result is worse than `plan`."""
     if not can_shift(wanted):
         return None
     cuts = [*(seat.start for seat in wanted.seats), wanted.layer_count]

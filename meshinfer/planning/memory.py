@@ -52,7 +52,7 @@ tokens of the others."""
 SAVED_STATES = 1
 """Copies of one session's recurrent states from which speculative decoding rolls back rejected draft tokens."""
 _ROLLBACK_TOKENS = 16
-"""The longest speculative step (`pipeline.prompt_lookup.MOST_GUESSED` and one token)."""
+"""The longest speculative step (`pipeline.step_times.MOST_GUESSED` and one token)."""
 
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
