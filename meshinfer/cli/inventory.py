@@ -23,7 +23,6 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.progress import load_text, waiting_text
-from meshinfer.cli.speculation import drafts_text
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -98,6 +97,8 @@ def ps(
     if as_json:
         print_json(instances)
         return
+    from meshinfer.cli.speculation import drafts_text
+
     has_drafts = any(map(drafts_text, instances))
     headings = (
         "NAME",

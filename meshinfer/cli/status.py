@@ -20,7 +20,6 @@ from meshinfer.cli.instances import cache_tokens, is_embedder
 from meshinfer.cli.mesh_texts import lost_already, lost_with, name_of, remark_lines, round_trip, short, versions
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import load_text, transfer_text, waiting_text
-from meshinfer.cli.speculation import drafts_advice, drafts_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -202,6 +201,8 @@ def links_table(nodes: dict[str, Any]) -> Table:
 
 def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) -> RenderableType:
     """A heading for the instance, and a bar for each seat that shows its layers."""
+    from meshinfer.cli.speculation import drafts_advice, drafts_text
+
     placement = instance["placement"]
     state = instance["state"]
     reserved = f"KV cache for {cache_tokens(placement):,} tokens"
