@@ -144,13 +144,16 @@ def test_prompt_lookup_and_a_draft_model_change_no_token(mesh: LocalMesh, tmp_pa
     assert repeating["draft_tokens"]["accepted"] > 0
     sampled = {"max_tokens": 100, "temperature": 1, "seed": 1, "ignore_eos": True}
     plain = chat(mesh, model, question(30), **sampled)
-    letters = {"max_tokens": 100, "temperature": 1, "seed": 1, "structured_outputs": {"regex": "[ -~]{80}"}}
+    letters = {"max_tokens": 100, "temperature": 1, "seed": 1, "structured_outputs": {"regex": "[b-y]{80}"}}
+    letters["logit_bias"] = {str(65 + n): 100 for n in range(25)}  # b to z, since drafts ignore the grammar
     constrained = chat(mesh, model, question(30), **letters)
     mesh.delete_all("alpha")
     split(mesh, model, draft=draft)
     drafted = chat(mesh, model, question(30), **sampled)
     assert drafted["choices"] == plain["choices"]
     assert drafted["draft_tokens"]["accepted"] > plain.get("draft_tokens", {}).get("accepted", 0)
+    mesh.delete_all("alpha")  # a draft model as large as its model has paused by now
+    split(mesh, model, draft=draft)
     with_grammar = chat(mesh, model, question(30), **letters)
     assert with_grammar["choices"] == constrained["choices"]
     assert with_grammar["draft_tokens"]["accepted"] > 0

@@ -229,6 +229,7 @@ def test_a_copy_that_has_outgrown_the_first_instance_finishes_its_response() -> 
         first, second = (each.serving.this_node for each in mesh.nodes)
         await burst(mesh)
         first.announce(memory_usable_bytes=first.own_card().memory_promised_bytes)
+        await trio.sleep(1)  # routing reads the view, which another task updates
 
         response = await mesh.respond(
             mesh.text(2000), 3, on_prefill=lambda done: done > 0.5 and second.announce(memory_usable_bytes=GIB)
