@@ -134,6 +134,10 @@ class ModelCards:
             return info
         raise PeerLost(f"no node that holds {model_id} responds: {failure}", do="try again in a moment")
 
+    def forget(self, model_id: ModelId) -> None:
+        """Drop the model's cached cards, so that `get` asks a holder again."""
+        self._remembered = OrderedDict((key, info) for key, info in self._remembered.items() if key[0] != model_id)
+
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         model_id = decode(ModelInfoRequest, payload).model_id
         stored = list(filter(None, (self._local(model_id), self._local_part(model_id))))

@@ -37,7 +37,7 @@ from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
-from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
+from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk, ShortChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.planning.model_card import ModelCard
@@ -309,6 +309,13 @@ class ModelFiles:
 
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
+        try:
+            return await self._text_directory(model_id)
+        except (CorruptModel, ShortChunk):  # the holder may have an update that gossip has not announced yet
+            self._cards.forget(model_id)
+            return await self._text_directory(model_id)
+
+    async def _text_directory(self, model_id: ModelId) -> Path:
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         try:
             info = await self._cards.get(model_id)

@@ -605,3 +605,18 @@ async def test_a_node_with_an_old_copy_uses_the_new_template(
         ).read_text() == "{{ messages[1].content }}"
     await ben.files.get(MODEL, lambda _: None)
     assert ben.store.info(MODEL) == anna.store.info(MODEL)
+
+
+@pytest.mark.parametrize("template", ["1", "33", "4444"], ids=["shorter", "as long", "longer"])
+async def test_an_update_that_gossip_has_not_announced_is_not_damage(
+    nodes: dict[NodeId, Node], directory: Path, monkeypatch: pytest.MonkeyPatch, template: str
+) -> None:
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+    (directory / "chat_template.jinja").write_text("22")
+    pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
+    await ben.cards.get(MODEL)
+    stale = ben.topology()
+    monkeypatch.setattr(ben.cards, "_topology", lambda: stale)
+    (directory / "chat_template.jinja").write_text(template)
+    pull(MODEL, anna.store, lambda _: None, describe=describe)
+    assert (await ben.files.text_directory(MODEL) / "chat_template.jinja").read_text() == template
