@@ -133,7 +133,8 @@ class Drafting(DraftSource):
         # Without idle time a prefill delays the answer, so it waits until the answer is long enough to repay it.
         if self._is_alone and READ_TOKENS < self._draft.uncached(window) <= READ_TOKENS * generated:
             self.read(session, tokens)
-        if self._draft.uncached(window) > READ_TOKENS or not (most := self._length.next(len(tokens))):
+        # The last token must run, for its logits. After a draft that was cut short, this drops it from the KV cache.
+        if self._draft.uncached(window[:-1]) >= READ_TOKENS or not (most := self._length.next(len(tokens))):
             return ()
         sampling = replace(record.sampling, top_logprobs=-1)
         prompt_tokens = len(record.token_ids) - record.emitted - self._skipped

@@ -27,6 +27,7 @@ from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_engine import ExactEngine
@@ -489,3 +490,13 @@ def test_an_engine_names_its_device_and_measures_it(name: str):
 def test_an_unknown_engine_is_refused():
     with pytest.raises(BadInput, match="unknown engine 'other'"):
         find_engine("other")
+
+
+def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda *_: 4)
+    draft, prompt = Pipeline(model, (), drafts=True).stages[0].draft, PROMPT[:8]
+    assert draft is not None
+    drafting, record, expected = Drafting(draft, is_alone=True), wanted(1, prompt, 20, GREEDY), model.greedy(prompt, 6)
+    assert drafting.guess(1, record, prompt) == expected[:4]
+    drafting.answered(1, 1, None)  # the pool had room for one draft token
+    assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
