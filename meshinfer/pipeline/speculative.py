@@ -134,8 +134,11 @@ class Drafting(DraftSource):
         if self._is_alone and READ_TOKENS < self._draft.uncached(window) <= READ_TOKENS * generated:
             self.read(session, tokens)
         # The last token must run, for its logits. After a draft that was cut short, this drops it from the KV cache.
-        if self._draft.uncached(window[:-1]) >= READ_TOKENS or not (most := self._length.next(len(tokens))):
+        behind = self._draft.uncached(window[:-1])
+        if behind >= READ_TOKENS or not (most := self._length.next(len(tokens))):
             return ()
+        if most == 1 and behind > 1:  # after a pause, this draft's time alone decides on the next pause
+            self._draft.prefill(window, behind)
         sampling = replace(record.sampling, top_logprobs=-1)
         prompt_tokens = len(record.token_ids) - record.emitted - self._skipped
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import mlx.core as mx
@@ -500,3 +501,15 @@ def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeyp
     assert drafting.guess(1, record, prompt) == expected[:4]
     drafting.answered(1, 1, None)  # the pool had room for one draft token
     assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
+
+
+def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytest.MonkeyPatch):
+    draft = Pipeline(Model(SUBJECTS["exact"], Path()), (), drafts=True).stages[0].draft
+    assert draft is not None
+    prompt, seconds = PROMPT[:12], list[float]()
+    clock = SimpleNamespace(perf_counter=lambda: -draft.uncached(prompt))  # a token takes a second
+    monkeypatch.setattr("meshinfer.pipeline.speculative.time", clock)
+    monkeypatch.setattr(DraftLength, "next", lambda *_: 1)
+    monkeypatch.setattr(DraftLength, "drafted", lambda *args: seconds.append(args[-1]))
+    assert Drafting(draft, is_alone=False).guess(1, wanted(1, prompt, 20, GREEDY), prompt)
+    assert seconds == [1]
