@@ -6,13 +6,16 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from rich.table import Column
+from rich.text import Text
+
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.terminal import err, printable
 
 if TYPE_CHECKING:
-    from rich.progress import Progress, TaskID
+    from rich.progress import Progress, Task, TaskID
 
     from meshinfer.models import progress as job
 
@@ -22,12 +25,15 @@ def bars() -> Generator[Callable[[job.Progress], None]]:
     """Show one progress bar per kind of work, for one file after another. Without a terminal, print a line per file."""
     from rich import progress  # noqa: PLC0415 - most commands start without it
 
+    class Figures(progress.ProgressColumn):
+        def render(self, task: progress.Task) -> Text:
+            return Text(_figures(task))
+
+    # On a narrow terminal the description is folded, and the figures stay whole.
     drawn = progress.Progress(
-        progress.TextColumn("{task.description}", markup=False),
-        progress.BarColumn(),
-        progress.DownloadColumn(binary_units=True),
-        progress.TransferSpeedColumn(),
-        progress.TimeRemainingColumn(),
+        progress.TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold")),
+        progress.BarColumn(max(8, err.width // 10), table_column=Column(no_wrap=True)),
+        Figures(Column(no_wrap=True)),
         console=err,
     )
     current: tuple[str, TaskID] | None = None
@@ -52,6 +58,15 @@ def bars() -> Generator[Callable[[job.Progress], None]]:
     with drawn:
         yield show
         _complete(drawn, current)
+
+
+def _figures(task: Task) -> str:
+    if not task.total:
+        return format_bytes(int(task.completed)) if task.completed else ""
+    if task.completed >= task.total:
+        return format_bytes(int(task.total)) if task.total > 1 else ""  # 1: work that counts no bytes
+    sizes = {"done_bytes": task.completed, "total_bytes": int(task.total), "bytes_per_second": int(task.speed or 0)}
+    return transfer_text(sizes)
 
 
 def _kind(what: str) -> str:
