@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -56,7 +57,8 @@ def _setting_names(incomplete: str) -> list[str]:
 
 
 _Name = Annotated[
-    str, typer.Argument(metavar="NAME", autocompletion=_setting_names, help="A name that `meshinfer config` lists.")
+    str,
+    typer.Argument(metavar="NAME", autocompletion=_setting_names, help="A name that `meshinfer config list` shows."),
 ]
 
 
@@ -66,7 +68,11 @@ def config(context: typer.Context, home: HomeOption = None, as_json: JsonOption 
 
     Options of `meshinfer up` override environment variables, which override the settings file.
     """
-    if context.invoked_subcommand is None:
+    if context.invoked_subcommand is not None:
+        return
+    if out.is_terminal and not as_json:  # the whole list would scroll the common settings off the screen
+        _print_settings(_place(context, home), is_brief=True)
+    else:
         list_settings(context, home, as_json)
 
 
@@ -74,12 +80,19 @@ def config(context: typer.Context, home: HomeOption = None, as_json: JsonOption 
 def list_settings(context: typer.Context, home: HomeOption = None, as_json: JsonOption = False) -> None:
     """Show every setting with its value, its source and its description, the changed and common ones first."""
     place = _place(context, home)
-    chosen, about = chosen_values(place), descriptions()
     if as_json:
+        chosen, about = chosen_values(place), descriptions()
         print_json({shown_name(field): _facts(field, chosen, about) for field in kinds()})
-        return
+    else:
+        _print_settings(place, is_brief=False)
+
+
+def _print_settings(place: Path, *, is_brief: bool) -> None:
+    chosen, about = chosen_values(place), descriptions()
     common = dict.fromkeys([*(field for field in kinds() if field in chosen), *map(field_named, _COMMON)])
-    for title, fields in (("Setting", common), ("Advanced setting", [each for each in kinds() if each not in common])):
+    advanced = [field for field in kinds() if field not in common]
+
+    def table_of(title: str, fields: Iterable[str]) -> Table:
         table = Table(title, "Value", "Source", "Description", folds={"Description"})
         for field in fields:
             value, source = _effective(field, chosen)
@@ -87,8 +100,14 @@ def list_settings(context: typer.Context, home: HomeOption = None, as_json: Json
             style = "bold" if field in chosen else ""
             shown = printable(_explained(place, field, value)) or "-"
             table.add_row(shown_name(field), shown, source, Text(summary, "dim"), style=style)
-        out.print(table, *[""] * (fields is common), crop=False)
-    hint = f"File: {place / FILE_NAME}. To change a setting: `meshinfer config set NAME VALUE`"
+        return table
+
+    out.print(table_of("Setting", common), "", crop=False)
+    if is_brief:
+        out.print(with_home(f"`meshinfer config list` adds {len(advanced)} advanced settings.", place), soft_wrap=True)
+    else:
+        out.print(table_of("Advanced setting", advanced), crop=False)
+    hint = f"File: {place / FILE_NAME}\nTo change a setting: `meshinfer config set NAME VALUE`"
     err.print(with_home(hint, place), style="dim", soft_wrap=True)
 
 

@@ -82,7 +82,7 @@ def field_named(name: str) -> str:
     names = list(dict.fromkeys(shown_name(known[each]) for each in similar))[:3]
     raise BadInput(
         f"there is no setting {name[:64]!r}",
-        expected=" or ".join(names) or "one of the names that `meshinfer config` lists",
+        expected=" or ".join(names) or "one of the names that `meshinfer config list` shows",
     )
 
 

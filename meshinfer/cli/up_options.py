@@ -54,7 +54,7 @@ class UpOptions:
             "--set",
             metavar="NAME=VALUE",
             rich_help_panel="This machine",
-            help="Any setting that `meshinfer config` lists, such as request_queue_limit=128. Can be repeated.",
+            help="Any setting that `meshinfer config list` shows, such as request_queue_limit=128. Can be repeated.",
         ),
     ] = None
     as_json: Annotated[

@@ -205,3 +205,13 @@ def test_a_part_of_a_name_pins_the_stored_model(home: Path):
 def test_a_quote_that_windows_leaves_after_the_models_directory_is_dropped(home: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("meshinfer.system.file_names.host", Mock(is_windows=lambda: True))
     assert started_with(monkeypatch, "--models-dir", f'{home / "My Models"}"').models_path == home / "My Models"
+
+
+def test_a_terminal_gets_the_advanced_settings_only_from_list(home: Path, monkeypatch: pytest.MonkeyPatch):
+    assert "lease_seconds" in config().stdout
+    monkeypatch.setattr("meshinfer.cli.terminal.is_terminal", lambda _: True)
+
+    brief = config().stdout
+    assert "keep_alive" in brief
+    assert "lease_seconds" not in brief
+    assert "lease_seconds" in config("list").stdout
