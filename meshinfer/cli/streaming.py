@@ -22,7 +22,7 @@ from meshinfer.cli.agent_client import events_in, get, given, instances_of, open
 from meshinfer.cli.agent_lookup import own_parameters, weights_of
 from meshinfer.cli.instances import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.progress import loading_text, waiting_text
-from meshinfer.cli.terminal import Steps, err, out, printable
+from meshinfer.cli.terminal import Steps, err, folded, out, printable
 
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
 _PROGRESS_SECONDS = 0.5
@@ -226,7 +226,7 @@ class Page:
 
     def tell(self, notice: str) -> None:
         self.break_line()
-        err.print(notice, style="dim", soft_wrap=True)
+        err.print(folded(notice, err.width), style="dim", soft_wrap=True)
 
     def break_line(self) -> None:
         if self._is_within_line:

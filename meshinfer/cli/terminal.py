@@ -15,6 +15,7 @@ import json
 import os
 import re
 import sys
+import textwrap
 from collections.abc import Collection, Sequence
 from itertools import accumulate
 from pathlib import Path
@@ -168,6 +169,13 @@ def warn(text: str) -> None:
 def printable(text: str) -> str:
     """`text` without control characters, which a terminal would execute. Newlines and tabs stay."""
     return "".join(char if char.isprintable() or char in "\n\t" else "\ufffd" for char in text)
+
+
+def folded(text: str, width: int, indent: int = 0) -> str:
+    """Printable `text` in lines that start at column `indent`. Paths and commands in backticks stay whole, for copying."""
+    wrapper = textwrap.TextWrapper(max(width - indent, _FOLDED_COLUMNS), break_long_words=False, break_on_hyphens=False)
+    joined = re.sub(r"`[^`]+`", lambda command: command[0].replace(" ", "\0"), printable(text))
+    return "\n".join(map(wrapper.fill, joined.split("\n"))).replace("\n", "\n" + " " * indent).replace("\0", " ")
 
 
 class Steps:

@@ -7,7 +7,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from meshinfer.cli.terminal import Table
+from meshinfer.cli.terminal import Table, folded
 
 ROWS = """
 import sys
@@ -105,3 +105,9 @@ def test_columns_that_do_not_fit_continue_below_their_row():
     heading, row, rest = capture.get().splitlines()
     assert heading.index("PROCESSOR") == row.index("MLX")
     assert (len(row) <= 80, rest) == (True, "    STATE ready  LAYERS a 0–9")
+
+
+def test_folding_keeps_commands_whole():
+    text = folded("The engine is missing. Run `meshinfer engine install` there.", 40, 2)
+
+    assert text == "The engine is missing. Run\n  `meshinfer engine install` there."

@@ -18,7 +18,7 @@ from meshinfer.cli.agent_client import NoAgent, events_in, get, open_stream
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Steps, err, out, print_json, printable, with_home
+from meshinfer.cli.terminal import Steps, err, folded, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -145,11 +145,11 @@ def _show(found: list[Finding], home: Path | None) -> None:
     width = max(len(one.about) for one in found)
     for one in found:
         mark, style = _MARKS[one.state]
-        text = printable(with_home(one.text, home))
+        text = folded(with_home(one.text, home), out.width, width + 4)
         out.print(Text.assemble((mark, style), f" {one.about:<{width}}  {text}"), soft_wrap=True)
         if one.do:
             advice = with_home(f"{one.do[:1].upper()}{one.do[1:].rstrip('.')}{':' if one.command else '.'}", home)
-            out.print(Text(f"  {'':<{width}}  {printable(advice)}", style="bold"), soft_wrap=True)
+            out.print(Text(f"  {'':<{width}}  {folded(advice, out.width, width + 4)}", style="bold"), soft_wrap=True)
         if one.command:
             out.print(Text(f"  {'':<{width}}  {printable(one.command)}"), soft_wrap=True)
     if all(one.state == "good" for one in found):
