@@ -280,7 +280,6 @@ def ask(agent: RunningAgent, text: str, max_tokens: int, show: Callable[[str], N
 def question(agent: RunningAgent) -> Answer:
     """Ask, and show the answer as it comes."""
     screen.print(f"[dim]{agent.name} is asked:[/] {QUESTION}")
-    put(f"{agent.name}: ")
     answer = ask(agent, QUESTION, 48, put)
     put("\n")
     if EXPECTED not in answer.text:
@@ -323,7 +322,6 @@ def measure(agent: RunningAgent) -> Measured:
 def ask_through_a_kill(agent: RunningAgent, first_stage: RunningAgent) -> tuple[str, float]:
     """Ask for the longer answer, and kill the first stage's agent meanwhile. Returns the text and the longest pause."""
     screen.print(f"[dim]{agent.name} is asked:[/] {LONG_QUESTION}")
-    put(f"{agent.name}: ")
     moments: list[float] = []
 
     def show(text: str) -> None:
@@ -343,8 +341,12 @@ def ask_through_a_kill(agent: RunningAgent, first_stage: RunningAgent) -> tuple[
 def place(agent: RunningAgent, workload: Workload, layers: Sequence[str] = ()) -> Any:
     """Ask `agent` for an instance, and wait until it is ready. `layers` sets those of some nodes, as `name=count`."""
     body = {"model_id": MODEL, "context": workload.context_tokens, "concurrency": workload.concurrency}
+    return load(agent, body | {"layers": list(layers)})
+
+
+def load(agent: RunningAgent, body: dict[str, Any]) -> Any:
     started = time.monotonic()
-    post(agent.url, "", "/instance", body | {"layers": list(layers)})
+    post(agent.url, "", "/instance", body)
     instance = wait_for("the model is loaded", LOAD_SECONDS, lambda: instance_at(agent, "ready"))
     screen.print(f"[dim]loaded and linked in {format_seconds(time.monotonic() - started)}[/]")
     return instance
@@ -355,7 +357,8 @@ def holds(agent: RunningAgent, instance: Any) -> bool:
 
 
 def show_placement(agent: RunningAgent, instance: Any) -> None:
-    screen.print(layers_of(instance, get(agent.url, "", "/topology")["nodes"]))
+    without_drafts = instance | {"speculation": None}
+    screen.print(layers_of(without_drafts, get(agent.url, "", "/topology")["nodes"]))
 
 
 def tell(agents: Agents) -> dict[str, Any]:
@@ -383,7 +386,9 @@ def tell(agents: Agents) -> dict[str, Any]:
     params = {"model_id": MODEL, "context": first.context_tokens, "concurrency": first.concurrency}
     answer = get(mesh[0].url, "", "/instance/previews", params)
     screen.print(previews(answer["previews"], nodes))
-    instance = place(mesh[0], first)
+    # Planning again could put the three equal nodes in another order than the one shown.
+    chosen = next((each["placement"] for each in answer["previews"] if each.get("placement")), None)
+    instance = load(mesh[0], {"placement": chosen}) if chosen else place(mesh[0], first)
     show_placement(mesh[0], instance)
     seats = instance["placement"]["seats"]
     if len({seat["node_id"] for seat in seats}) != len(NAMES):
