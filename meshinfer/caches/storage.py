@@ -100,7 +100,7 @@ class Storage(Protocol):
         ...
 
     def current(self) -> StoreGeneration | None:
-        """Never waits for a lock, and creates nothing."""
+        """Never waits for a writer, and creates nothing."""
         ...
 
     def writable(self) -> StoreGeneration | None:
@@ -123,7 +123,9 @@ class DiskStorage:
         self._directory = directory
         self._state_path = directory / "store.json"
         self._known: tuple[object, StoreState, _DiskGeneration | None] = (None, StoreState(), None)
-        """The status of `store.json`, its content and its generation. One value, so that threads need no lock."""
+        """The status of `store.json`, its content and its generation."""
+        self._loading = threading.Lock()
+        """Threads must agree on one object per generation."""
         self._was_recorded = False
 
     def state(self) -> StoreState:
@@ -179,6 +181,10 @@ class DiskStorage:
         return generation if generation and not generation.is_damaged and generation.index.is_file() else None
 
     def _load(self) -> tuple[StoreState, _DiskGeneration | None]:
+        with self._loading:
+            return self._refresh()
+
+    def _refresh(self) -> tuple[StoreState, _DiskGeneration | None]:
         known_status, state, known = self._known
         try:
             status = status_of(self._state_path)
@@ -202,8 +208,9 @@ class DiskStorage:
 
     def _save(self, state: StoreState) -> None:
         write_atomically(self._state_path, msgspec.json.encode(state))
-        self._known = (None, *self._known[1:])
-        self._load()
+        with self._loading:
+            self._known = (None, *self._known[1:])
+            self._refresh()
 
     @contextmanager
     def _locked(self) -> Generator[None]:

@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -121,6 +122,21 @@ def test_processes_write_overlapping_layers_at_once(store: BlockStore, directory
     assert [each.returncode for each in writers] == [0] * 4
     for number in range(1, 6):
         assert all(store.read(KIND, name, LAYERS) == block(name) for name in conversation(number).chain(1024))
+
+
+def test_threads_that_open_a_store_together_lose_no_block(
+    store: BlockStore, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert store.put(block(FIRST))
+
+    def read_slowly(path: Path) -> bytes:
+        time.sleep(0.05)
+        return path.read_bytes()
+
+    monkeypatch.setattr(storage, "read_file", read_slowly)
+    with closing(storage.DiskStorage(directory)) as opened, ThreadPoolExecutor(4) as threads:
+        # `put` takes another object for a new generation, and refuses its block.
+        assert set(threads.map(lambda _: opened.current(), range(4))) == {opened.current()}
 
 
 def test_threads_read_whole_blocks_while_others_evict(store: BlockStore, directory: Path) -> None:
