@@ -13,6 +13,7 @@ import os
 import platform
 import shutil
 import sys
+import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -47,6 +48,8 @@ ENGINE_ANSWER_SECONDS = 600.0
 without a GPU also compiles the CPU kernels, which takes half a minute on two free cores."""
 KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "mlx" / "cpu"
 _NOTICE_SECONDS = 5.0
+_KERNEL_RETRY_SECONDS = 600.0
+"""A failed build of the CPU kernels may have lacked only memory or disk space. Each retry can take minutes."""
 _TRY_AGAIN = f"run it again; see {' '.join(engine_command('accelerator'))}"
 
 
@@ -215,8 +218,11 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
         kept = json.loads(cache_file.read_bytes())
         facts = _facts_from(kept["facts"])
         is_same = kept["key"] == key
+        age_seconds = abs(time.time() - cache_file.stat().st_mtime)
     except (OSError, ValueError, KeyError, TypeError):
         return None  # the cache file is missing, or of another version
+    if facts.slow_because and has_symbol_interposition() and age_seconds > _KERNEL_RETRY_SECONDS:
+        return None
     # If the cache directory was emptied, the kernels are gone; querying the engine rebuilds them.
     return facts if is_same and (not facts.kernels or Path(facts.kernels).exists()) else None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import os
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,3 +37,13 @@ async def test_a_new_backend_and_a_gpus_free_memory_are_noticed(
     assert (await engine_facts(tmp_path)).device_memory_bytes == 1000
     answer_with(monkeypatch, EngineFacts("GPU", False, 8000))
     assert (await engine_facts(tmp_path)).device_memory_bytes == 8000
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has CPU kernels")
+async def test_failed_kernels_are_tried_again_at_a_later_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer_with(monkeypatch, EngineFacts("CPU", True, None, slow_because="g++ failed: No space left on device"))
+    failed = await engine_facts(tmp_path)
+    answer_with(monkeypatch, CPU)
+    assert await engine_facts(tmp_path) == failed
+    os.utime(tmp_path / "engine.json", (0, 0))
+    assert await engine_facts(tmp_path) == CPU
