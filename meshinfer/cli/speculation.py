@@ -43,8 +43,8 @@ def drafts_advice(instance: Any) -> str:
         return "The log of the node with the first layers has the draft model's error."
     if len(report["sources"]) == 1:
         return (
-            "For a draft model, pull one of the same family with at most an eighth of the active weights. "
-            "The next load uses it if memory is spare."
+            "If memory is spare, the next load takes any stored model of the same family as its draft model, "
+            "up to an eighth of the active weights."
         )
     return ""
 

@@ -125,7 +125,7 @@ def speculation_shown(run: SpeculationRun) -> RenderableType:
             f"{each.prompt_tokens}+{each.output_tokens}",
             with_spread(each.plain),
             with_spread(each.speculative),
-            f"{each.speedup:.2f}",
+            f"{each.speedup:.2f}" if each.proposed else "-",
             f"{each.accepted / each.proposed:.0%} of {each.proposed}" if each.proposed else "no drafts",
             "equal" if each.texts_equal else Text("differs", style="yellow"),
         )
