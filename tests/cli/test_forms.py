@@ -116,7 +116,9 @@ def test_a_pull_takes_the_fastest_form_and_keeps_it(machine: Machine):
 
     assert machine.run("pull", f"{ALIAS}:mlx").exit_code == 0
     assert f"Use it as `{ALIAS}:gguf`" in machine.run("pull", f"{ALIAS}:gguf").stderr
-    assert machine.run("rm", f"{ALIAS}:mlx").exit_code == machine.run("rm", ALIAS).exit_code == 0
+    assert machine.run("rm", f"{ALIAS}:mlx").exit_code == 0
+    assert f"Its weights stay for {ALIAS}:gguf" in machine.run("rm", ALIAS).stderr
+    assert machine.run("rm", f"{ALIAS}:gguf").exit_code == 0
     assert machine.stored() == []
 
 

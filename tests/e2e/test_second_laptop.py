@@ -55,7 +55,8 @@ def _document(seed: int, words: int) -> str:
 
 def _text(room: Room, prompt: str) -> str:
     answer = ObservedAnswer("document", (), 300.0, 0.0)
-    ask(room.agents["n0"].url, Question(prompt, 8).body(MODEL), answer)
+    # The eighth token is a near tie. Without the bias, one response is empty.
+    ask(room.agents["n0"].url, Question(prompt, 7).body(MODEL) | {"logit_bias": {"2": -100}}, answer)
     assert answer.succeeded, answer.said
     return "".join(map(str, answer.got))
 

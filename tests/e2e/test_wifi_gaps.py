@@ -32,7 +32,8 @@ Room = AgentGroup[WifiLaptops]
 MEMORY_BYTES = {"mlx": 180 * MIB, "llama": 230 * MIB}
 PROMPT = f"Tell a story about these numbers: {' '.join(map(str, range(100, 170)))}"
 """More than the 256 tokens that may be computed again."""
-STORY = Question(PROMPT, 100, temperature=1.0, seed=1).body(MODEL) | {"logit_bias": {"0": -100, "2": -100}}
+STORY = Question(PROMPT, 90, temperature=1.0, seed=1).body(MODEL) | {"logit_bias": {"0": -100, "2": -100}}
+"""Token 96 is a near tie: a recomputed KV cache shifts log-probabilities by up to 0.005."""
 
 
 @pytest.fixture(scope="module", params=slow_except(list(MEMORY_BYTES), ["mlx"]))

@@ -81,7 +81,8 @@ def test_a_gguf_model_and_a_part_that_were_stored_earlier_get_their_head(gguf_st
     assert manifest is not None
     assert before is not None
     assert before.info.card.mtp is None, "earlier releases would run it on MLX"
-    old, parts = replace(manifest.info, card=without_mtp(manifest.info.card)), PartStore(tmp_path / "other")
+    old = replace(manifest.info, card=replace(without_mtp(manifest.info.card), revision=1))
+    parts = PartStore(tmp_path / "other")
     (gguf_store.path(TINY) / MANIFEST).write_bytes(encode_manifest(replace(manifest, info=old)))
     part, buffer = parts.begin(old, before.index), piece_buffer()
     for piece in before.index.common:
@@ -92,4 +93,5 @@ def test_a_gguf_model_and_a_part_that_were_stored_earlier_get_their_head(gguf_st
     after = gguf_store.with_index(TINY)
     assert after is not None
     assert after.index == before.index
-    assert after.info.card == part.info.card == before.info.card != old.card
+    assert after.info.card == before.info.card
+    assert part.info.card == replace(before.info.card, revision=1) != old.card
