@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from itertools import pairwise
@@ -25,7 +26,7 @@ SAMPLES = 8
 """The smallest counts: events that arrive between a collection and its measurement leave new garbage."""
 
 
-async def keep_busy(backend: FakeBackend, interval_seconds: float) -> None:
+async def keep_busy(backend: FakeBackend, interval_seconds: float, paused: threading.Event) -> None:
     """Change every node's load all the time. Every tenth time, one node leaves or comes back."""
     ids = [NodeId(f"12D3KooWBusy{number}") for number in range(NODES)]
     for number in range(10**9):
@@ -33,6 +34,8 @@ async def keep_busy(backend: FakeBackend, interval_seconds: float) -> None:
             gone = node_id == ids[0] and number // 10 % 2 == 1
             backend.set_card(node_id, name=f"node {node_id[-2:]}", load=number % 100 / 100, leaving=gone)
         await trio.sleep(interval_seconds)
+        while paused.is_set():  # noqa: ASYNC110 - another thread sets it
+            await trio.sleep(interval_seconds)
 
 
 def used(page: Page, node: Any) -> dict[str, float]:
@@ -53,14 +56,17 @@ def test_memory_and_processor_time_stay_flat(
     start_node: Callable[..., Any], open_page: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(events, "LOOK_SECONDS", INTERVAL_SECONDS)
-    node = start_node()
-    node.start(keep_busy, node.backend, INTERVAL_SECONDS)
+    node, paused = start_node(), threading.Event()
+    node.start(keep_busy, node.backend, INTERVAL_SECONDS, paused)
     with open_page(node, "#/mesh") as page:
         expect(page.locator(".picture .node")).to_have_count(3 + NODES)
         rounds: list[dict[str, float]] = []
         for _ in range(ROUNDS + 1):
             page.wait_for_timeout(ROUND_SECONDS * 1000)
+            paused.set()  # on busy cores, the page's backlog of events would count as growth
+            page.wait_for_timeout(2000)
             rounds.append(used(page, node))
+            paused.clear()
     first, last = rounds[1], rounds[-1]  # the first round fills the list of news
     for what in ("heap", "elements", "listeners"):
         assert last[what] < first[what] * GROWTH, rounds
