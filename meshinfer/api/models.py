@@ -83,7 +83,10 @@ class ModelsApi(Endpoints):
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
         name = request.path_params["model_id"]
-        meant, held = await usable_model(self._backend, name), self._backend.models()
+        meant = await usable_model(self._backend, name)
+        if meant.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:
+            await self._backend.model_card(meant.model_id)  # waits briefly for its absent node, or names it
+        held = self._backend.models()
         entry = next((each for each in held if each.model_id == meant.model_id), None)
         if entry is None:
             raise not_in_mesh(meant.model_id, (each.model_id for each in held))

@@ -160,7 +160,7 @@ class ServingBackend:
 
     async def model_card(self, model_id: ModelId) -> ModelCard:
         try:
-            return (await self._waits.briefly(model_id, self._this_node.model_cards.get)).card
+            return (await self._waits.model_info(model_id)).card
         except UnknownModel as unknown:
             return (await self._found(model_id, unknown)).card
 
@@ -168,11 +168,7 @@ class ServingBackend:
         return (await self._this_node.card_for_plan(model_id))[0]
 
     async def usable_context(self, model_id: ModelId) -> int:
-        growth = self._serving.planner_client.growth
-        try:
-            return await growth.usable_context(model_id)
-        except UnknownModel as unknown:
-            return await growth.usable_context(model_id, (await self._found(model_id, unknown)).card)
+        return await self._serving.planner_client.growth.usable_context(model_id, await self.model_card(model_id))
 
     async def text_directory(self, model_id: ModelId) -> Path:
         try:

@@ -11,7 +11,9 @@ import pytest
 import trio
 
 from meshinfer.api import models
-from meshinfer.base.ids import ModelId
+from meshinfer.api.backend import MemberEntry
+from meshinfer.base.errors import NoRoom
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, running
 
@@ -90,6 +92,18 @@ async def test_responses_drop_items_on_request_and_tell_codex_in_the_stream(tmp_
     assert events(codex)[-1]["response"]["error"]["code"] == "context_length_exceeded"
     assert events(dropped)[-1]["type"] == "response.completed"
     assert int(dropped.headers["x-meshinfer-dropped-messages"]) > 700
+
+
+async def test_a_model_of_an_absent_node_is_unavailable_and_not_unknown(tmp_path: Path):
+    class Asleep(FakeBackend):
+        async def model_card(self, model_id: ModelId) -> Any:
+            raise NoRoom(f"{model_id} needs ben")
+
+    async with running(tmp_path, backend=Asleep(tmp_path)) as server:
+        server.backend.missing.append(MemberEntry(NodeId("ben"), "ben", "dead", "", 0.0, (), (ModelId("far/away"),)))
+        for name, status in (("far/away", 503), ("never/seen", 404)):
+            assert (await server.http("POST", "/api/show", json={"model": name})).status_code == status
+            assert (await server.http("GET", f"/v1/models/{name}")).status_code == status
 
 
 async def test_lists_name_the_usable_context_and_pass_over_an_unreachable_model(

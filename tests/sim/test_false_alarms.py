@@ -91,6 +91,22 @@ async def test_embeddings_outwait_a_stall(autojump_clock: MockClock) -> None:
         assert await cluster.embed(cluster.nodes[0], embedder.model_id, inputs) == exact_vectors(inputs)
 
 
+async def test_embeddings_outwait_a_stall_of_the_only_node_with_the_files(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def equip(card: NodeCard) -> NodeCard:
+        return replace(card, memory_usable_bytes=MIB) if card.name == "node0" else card
+
+    embedder, inputs = embedder_card(), [EmbedderInput((1, 2, 3))]
+    async with room(on=[1], model=SMALL_MODEL, others=[embedder], equip=equip) as cluster, second_stall(cluster):
+        origin = cluster.nodes[0]
+        cards = origin.serving.this_node.model_cards
+        monkeypatch.setattr(cards, "_local", lambda _: None)
+        monkeypatch.setattr(cards, "_topology", lambda: origin.mesh.topology().without({origin.node_id}))
+        await cluster.until(lambda: not cards.holders(embedder.model_id))
+        assert await cluster.embed(origin, embedder.model_id, inputs) == exact_vectors(inputs)
+
+
 async def test_reading_files_outwaits_a_stall_of_their_node(autojump_clock: MockClock) -> None:
     async with room() as cluster, second_stall(cluster):
         own, other = cluster.nodes

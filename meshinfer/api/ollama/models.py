@@ -128,7 +128,8 @@ class OllamaModelsApi(Endpoints):
         meant = await up_to_date(self._backend, await usable_model(self._backend, _name_in(body)))
         model_id, names = meant.model_id, names_in(self._backend)
         held = [entry.model_id for entry in self._backend.models()]
-        if model_id not in held and not meant.found:
+        # A model of an absent node gets a 503 below: after a 404, `ollama run` would download it again.
+        if model_id not in names.held and not meant.found:
             raise not_in_mesh(model_id, (ModelId(name) for each in held for name in names.listed(each)))
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)

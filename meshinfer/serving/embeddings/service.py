@@ -44,7 +44,7 @@ class EmbedRequests:
 
     async def embed(self, request: EmbedRequest, progressed: Callable[[], None]) -> bytes:
         """The vectors of all inputs, in their order. `progressed` is called for each sign of progress."""
-        card = (await self._this_node.model_cards.get(request.model_id)).card.embedder
+        card = (await self._planner.node_waits.model_info(request.model_id)).card.embedder
         if card is None:
             raise BadInput(f"{request.model_id} is not an embedding model")
         if not request.inputs:

@@ -41,6 +41,7 @@ from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
 
@@ -233,6 +234,10 @@ class NodeWaits:
                 if not (is_brief or (waited < LONGEST_STALL_SECONDS and await self.may_be_stall(error, model_id))):
                     raise
             await trio.sleep(DIAL_PAUSE_SECONDS)
+
+    async def model_info(self, model_id: ModelId) -> ModelInfo:
+        """`ModelCards.get` for a request, which must not take an absent node's model for unknown."""
+        return await self.briefly(model_id, self._this_node.model_cards.get)
 
     async def may_be_stall(self, error: MeshinferError, model_id: ModelId, tokens: int = 1) -> bool:
         """Whether `error` may pass by itself: nodes have just stalled, and with them the mesh has the files and the memory.

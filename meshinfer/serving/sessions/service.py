@@ -143,7 +143,7 @@ class Sessions:
         Raises:
             BadInput: the model takes no images, or none of such a size. Otherwise it fails as a request does.
         """
-        info = await self._this_node.model_cards.get(model_id)
+        info = await self._planner.node_waits.model_info(model_id)
         if info.card.vision is None:
             raise BadInput(f"{model_id} does not accept images")
         version = version_of(info)
