@@ -13,9 +13,7 @@ from typing import Any
 import pytest
 
 from meshinfer.base.units import GIB
-from meshinfer.testing.guarantees import ObservedAnswer
 from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.stream_client import Question, ask
 from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from scripts.bench.second_laptop import WORDS
 from tests import slow_except
@@ -29,6 +27,7 @@ pytestmark = [
 ]
 
 Room = AgentGroup[WifiLaptops]
+COPIED = " frozen bananas on the moon"
 
 
 @pytest.fixture(scope="module", params=slow_except(["mlx", "llama"], ["mlx"]))
@@ -50,15 +49,16 @@ def room(request: pytest.FixtureRequest, model_store: Path) -> Iterator[Room]:
 
 
 def _document(seed: int, words: int) -> str:
-    return f"{' '.join(random.Random(seed).choices(WORDS, k=words))}\n\nIn which city is the Eiffel Tower?"
+    """The response copies from its first line. Free text has near ties: on llama.cpp, chunk sizes shift logits by 0.2."""
+    motto, filler = "Motto: Seven purple walruses juggle", " ".join(random.Random(seed).choices(WORDS, k=words))
+    return f"{seed}\n{motto}{COPIED}.\n{filler}\n{motto}"
 
 
 def _text(room: Room, prompt: str) -> str:
-    answer = ObservedAnswer("document", (), 300.0, 0.0)
-    # The eighth token is a near tie. Without the bias, one response is empty.
-    ask(room.agents["n0"].url, Question(prompt, 7).body(MODEL) | {"logit_bias": {"2": -100}}, answer)
-    assert answer.succeeded, answer.said
-    return "".join(map(str, answer.got))
+    body = {"model": MODEL, "prompt": prompt, "temperature": 0, "max_tokens": 5}
+    response = HTTP.post(f"{room.agents['n0'].url}/v1/completions", json=body, timeout=300)
+    assert response.is_success, response.text
+    return response.json()["choices"][0]["text"]
 
 
 def _latest(room: Room) -> dict[str, Any]:
@@ -112,4 +112,4 @@ def test_both_laptops_work_and_the_text_is_that_of_one(room: Room) -> None:
     assert "its shared prefill goes on without n1" in first.log(), (room.killed, _latest(room))
 
     HTTP.delete(f"{first.url}/cache").raise_for_status()
-    assert [_text(room, each) for each in documents] == shared
+    assert [_text(room, each) for each in documents] == shared == [COPIED] * 2
