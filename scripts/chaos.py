@@ -408,5 +408,7 @@ def main() -> int:
 if __name__ == "__main__":
     # SIGTERM then does the same as Ctrl-C: the agents end, and namespaces and mounts are removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with contextlib.suppress(KeyboardInterrupt):
+    try:
         sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("Interrupted.")
