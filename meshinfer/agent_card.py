@@ -123,6 +123,8 @@ async def refresh_card(
         versions = await trio.to_thread.run_sync(announced_versions, store, parts)
         await trio.to_thread.run_sync(observe_versions, store, topology().nodes)
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
+        if held != await trio.to_thread.run_sync(store.held):
+            continue  # these reads may contradict each other, and would overwrite a newer announcement
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
         # In one change, because a complete model may have become a part.
         models = {"models": _shown(held)} if held != known or held[:MODELS_ON_CARD] != own_card.card.models else {}

@@ -178,15 +178,18 @@ def _wait_for_agent(api: str | None, api_key: str, info: ModelInfo) -> None:
     deadline = time.monotonic() + AGENT_LOOKS_SECONDS
     try:
         own = get(api, api_key, "/node_id")
-        while time.monotonic() < deadline:
-            offered = [
-                each.get("digest")
+
+        def is_offered() -> bool:
+            return any(
+                each["model_id"] in model_ids and own in each["node_ids"] and each.get("digest") == info.card.digest
                 for each in get(api, api_key, "/models")["models"]
-                if each["model_id"] in model_ids and own in each["node_ids"]
-            ]
-            if info.card.digest in offered:
-                get(api, api_key, f"/v1/models/{info.card.model_id}")  # it responds after the renaming
-                return
+            )
+
+        while time.monotonic() < deadline:
+            if is_offered():
+                get(api, api_key, f"/v1/models/{info.card.model_id}")  # it responds when the old id is gone
+                if is_offered():  # in mid-rename, the agent offers neither id
+                    return
             time.sleep(0.1)
     except MeshinferError:
         return  # the agent has ended, or wants a key; the model is stored all the same
