@@ -137,7 +137,7 @@ class Drafting(DraftSource):
         behind = self._draft.uncached(window[:-1])
         if behind >= READ_TOKENS or not (most := self._length.next(len(tokens))):
             return ()
-        if most == 1 and behind > 1:  # after a pause, this draft's time alone decides on the next pause
+        if most == 1 and behind > 1:  # catch up untimed, or the first draft after a pause would seem slow
             self._draft.prefill(window, behind)
         sampling = replace(record.sampling, top_logprobs=-1)
         prompt_tokens = len(record.token_ids) - record.emitted - self._skipped

@@ -135,7 +135,7 @@ def test_threads_that_open_a_store_together_lose_no_block(
 
     monkeypatch.setattr(storage, "read_file", read_slowly)
     with closing(storage.DiskStorage(directory)) as opened, ThreadPoolExecutor(4) as threads:
-        # `put` takes another object for a new generation, and refuses its block.
+        # `put` compares generations by identity, and refuses its block if they differ.
         assert set(threads.map(lambda _: opened.current(), range(4))) == {opened.current()}
 
 

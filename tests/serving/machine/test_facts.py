@@ -39,8 +39,8 @@ async def test_a_new_backend_and_a_gpus_free_memory_are_noticed(
     assert (await engine_facts(tmp_path)).device_memory_bytes == 8000
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has CPU kernels")
 async def test_failed_kernels_are_tried_again_at_a_later_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(facts, "has_symbol_interposition", lambda: True)
     answer_with(monkeypatch, EngineFacts("CPU", True, None, slow_because="g++ failed: No space left on device"))
     failed = await engine_facts(tmp_path)
     answer_with(monkeypatch, CPU)
