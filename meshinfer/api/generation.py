@@ -373,6 +373,7 @@ class Generation:
             stop_token_ids=request.stop_token_ids,
             continues=bool(self.ask.prompts),
             streams_calls=self.ask.streams_calls,
+            has_grammar=bool(request.grammar),
         )
         self._answers.append(answer)
         check = OutputCheck(self.ask, self._warnings.append)

@@ -49,7 +49,12 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
         definitions = [tool for tool in definitions if tool["function"]["name"] == tools.only]
     # A client that names one function expects one call of it.
     parallel = tools is not None and tools.parallel and tools.only is None
-    grammar = answer_grammar(model, prompt_ids, text=text, tools=definitions, parallel_calls=parallel)
+    thinks = (ask.template_arguments or {}).get("enable_thinking") is not False
+    last = ask.messages[-1] if ask.continues_last and ask.messages else {}
+    continues = last.get("role") == "assistant" and bool(last.get("content")) and not last.get("tool_calls")
+    grammar = answer_grammar(
+        model, prompt_ids, text=text, tools=definitions, parallel_calls=parallel, thinks=thinks, continues=continues
+    )
     if len(grammar) > MAX_GRAMMAR_CHARS:
         raise BadInput(
             f"the schemas of the tools and the response have {len(grammar)} characters",

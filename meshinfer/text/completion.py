@@ -57,6 +57,7 @@ class TextAnswer:
         stop_token_ids: Sequence[int] = (),
         continues: bool = False,
         streams_calls: bool = False,
+        has_grammar: bool = False,
     ) -> None:
         """See the arguments of `api.dialect.Tools`.
 
@@ -70,10 +71,11 @@ class TextAnswer:
             stop_token_ids: tokens that end this completion besides the model's own.
             continues: the completion continues a text, so a space at its start counts.
             streams_calls: return `call_deltas`. A call that breaks after its first delta is not repeated as text.
+            has_grammar: after closed reasoning, a marker of reasoning is then part of the requested format.
         """
         self._model = model
         self._streams_calls = streams_calls
-        self._parts = _parts(model, prompt_ids, tools) if channels else MarkedParts(Markers())
+        self._parts = _parts(model, prompt_ids, tools, has_grammar) if channels else MarkedParts(Markers())
         self._parallel_calls = parallel_calls
         self._detokeniser = model.detokeniser(continues=continues)
         self._scanner = StopScanner(stops)
@@ -173,11 +175,14 @@ class TextAnswer:
         return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls, delta.call_deltas)
 
 
-def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts | MessageParts:
+def _parts(
+    model: TextSide, prompt_ids: Sequence[int], tools: Definitions, has_grammar: bool
+) -> MarkedParts | ChannelParts | MessageParts:
     calls = model.call_format if tools else None
     if model.answers_in_channels:
         return ChannelParts(calls, tools)
     if model.call_format == INKLING:
         return MessageParts(model.prompt_text(prompt_ids[-1:]), tools)
-    markers = Markers(model.reasoning_markers, calls, tools, model.structural_markers)
+    reasoning = None if has_grammar and model.closes_reasoning(prompt_ids) else model.reasoning_markers
+    markers = Markers(reasoning, calls, tools, model.structural_markers)
     return MarkedParts(markers, begins_in_reasoning=model.begins_reasoning(prompt_ids))

@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from meshinfer.text.detokenizer import Detokeniser, TokenBytes
+from meshinfer.text.thinking_switch import ends_after_reasoning
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.turn_markers import TurnMarkers, outline_of
 from meshinfer.wire.records import PromptOutline
@@ -171,6 +172,11 @@ class TextSide:
         if self.reasoning_markers is None:
             return False
         return self.prompt_text(prompt_ids[-_MARKER_TOKENS:]).rstrip().endswith(self.reasoning_markers[0])
+
+    def closes_reasoning(self, prompt_ids: Sequence[int]) -> bool:
+        """Whether the prompt ends with closed reasoning, as most do when thinking is off."""
+        end, markers = self.prompt_text(prompt_ids[-2 * _MARKER_TOKENS :]), self.reasoning_markers
+        return markers is not None and ends_after_reasoning(end, markers, self.structural_markers)
 
     def prompt_text(self, token_ids: Sequence[int]) -> str:
         """The text of a prompt, with the names of special tokens."""

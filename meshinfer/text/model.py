@@ -52,6 +52,7 @@ from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
+from meshinfer.text.thinking_switch import NO_EFFORT, ThinkingSwitch, find_switch
 from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, INKLING, CallFormat
 from meshinfer.text.tool_calls.recognition import recognised_format
@@ -209,6 +210,13 @@ class TextModel(TextSide):
         return structural_markers(self._template_text, _Vocabulary(self._tokenizer))
 
     @cached_property
+    def _thinking_switch(self) -> ThinkingSwitch:
+        if self.call_format == INKLING:  # its prompt only states the effort
+            return NO_EFFORT
+        template, markers = self._template or self._tool_template, self.reasoning_markers
+        return find_switch(template, markers, self.structural_markers) if template and markers else ThinkingSwitch()
+
+    @cached_property
     def turn_markers(self) -> TurnMarkers:
         try:
             return learn_markers(self.render_chat, self._special_text, lambda one: self.token_text(one)[0].isspace())
@@ -232,8 +240,8 @@ class TextModel(TextSide):
                 expected="a model that was tuned for chat",
                 do="send the text to /v1/completions, or choose the model's instruct or chat variant",
             )
-        if template_arguments and template_arguments.get("enable_thinking") is False and self.call_format == INKLING:
-            template_arguments = {**template_arguments, "reasoning_effort": "none"}  # its template's only switch
+        if template_arguments and template_arguments.get("enable_thinking") is False:
+            messages, template_arguments = self._thinking_switch.applied(messages, template_arguments)
         turns = self._turns_with_tools if tools else self._turns
         shown, guarded_words = None, [*self._secret_names]
         if images := image_indexes(messages):

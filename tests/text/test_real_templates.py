@@ -17,6 +17,7 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.request_fields import reasoning_arguments
 from meshinfer.api.thinking_budget import budget_of
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
@@ -265,12 +266,50 @@ def test_grammars_allow_turns(case: str):
         model = family.model
         for thinks in {False, case in WITH_REASONING}:
             prompt_ids = family.prompt_ids[thinks]
-            matcher = LLMatcher(family.vocabulary, answer_grammar(model, prompt_ids, **wanted), log_level=0)
+            grammar = answer_grammar(model, prompt_ids, thinks=thinks, **wanted)
+            matcher = LLMatcher(family.vocabulary, grammar, log_level=0)
             ids = list(model.encode_text(family.completion(content, calls, thinks=thinks).rstrip(), add_special=False))
             assert model.prompt_text(ids[matcher.try_consume_tokens(ids) :]) == ""
             assert matcher.is_accepting() or any(matcher.validate_tokens([stop]) for stop in model.stop_token_ids)
 
     _check_all(f"allow {case}", check)
+
+
+UNUSUAL_SWITCHES = {
+    "ByteDance-Seed-OSS",
+    "Cohere2MoE",
+    "Kimi-K3",
+    "MiniMax-M3",
+    "NVIDIA-Nemotron-Nano-v2",
+    "tencent-Hy3",
+    "upstage-Solar-Open-100B",
+}
+
+
+@pytest.mark.parametrize("effort", [None, "none"])
+def test_thinking_off_allows_no_reasoning_under_any_grammar(effort: str | None):
+    arguments, closed = reasoning_arguments(False, effort), set[str]()
+    text = grammar_of("json_object", "")
+
+    def check(family: Family) -> None:
+        model = family.model
+        head, thought, _ = family.completion("Hello.", (), thinks=True).partition(THOUGHT)
+        start = model.reasoning_markers[0] if model.reasoning_markers else head
+        for messages in (START, TASK):
+            prompt_ids = model.render_chat(messages, tools=TOOLS[:1], template_arguments=arguments)
+            if not (thought or model.reasoning_markers) or model.begins_reasoning(prompt_ids) or "<|channel|>" in start:
+                return  # it never thinks, or always
+            assert "/no_think" not in model.prompt_text(prompt_ids) or "SmolLM3" in family.name
+            if is_closed := model.closes_reasoning(prompt_ids):
+                closed.add(family.name)
+            ids = list(model.encode_text(start if is_closed else start + THOUGHT, add_special=False))
+            for wanted in ({"text": text}, {"tools": TOOLS[:1]}, {"text": text, "tools": TOOLS[:1]}):
+                matcher = LLMatcher(family.vocabulary, answer_grammar(model, prompt_ids, thinks=is_closed, **wanted))
+                assert not matcher.is_error()
+                assert matcher.validate_tokens(ids) < len(ids)
+
+    _check_all("thinking off", check)
+    assert closed > {*UNUSUAL_SWITCHES, "HuggingFaceTB-SmolLM3-3B", "google-gemma-4-31B-it", "GLM-4.7-Flash"}
 
 
 def test_text_follows_a_thinking_budget():

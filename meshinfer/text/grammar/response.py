@@ -2,8 +2,9 @@
 
     [reasoning]  the format or tool calls
 
-Reasoning is free text. The special tokens that end a completion are not part of the grammar: the last stage allows them where
-the completion is complete.
+Reasoning is free text, unless the prompt has ruled it out: a model whose preferred token is masked would often begin to think
+again. The special tokens that end a completion are not part of the grammar: the last stage allows them where the completion is
+complete.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ def answer_grammar(
     text: str = "",
     tools: Sequence[Mapping[str, Any]] = (),
     parallel_calls: bool = True,
+    thinks: bool = True,
+    continues: bool = False,
 ) -> str:
     """A grammar for the completion to a conversation.
 
@@ -54,6 +57,8 @@ def answer_grammar(
         text: the grammar of the visible text (`compiler.grammar_of`). Empty: the completion must be calls.
         tools: the functions of which the completion may be calls.
         parallel_calls: allow several calls.
+        thinks: False if the request has switched thinking off. Some prompts say that only in their system message.
+        continues: the prompt ends with the beginning of the assistant's text.
     """
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
@@ -66,7 +71,10 @@ def answer_grammar(
         space = "" if model.answers_in_channels or form == INKLING else _SPACE
         choices.append(f"{space} {_wrapped('calls', _AROUND_CALLS, model, lark)}")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
-    before = _reasoning(model, prompt_ids, lark, rules)
+    if model.closes_reasoning(prompt_ids) or (continues and not model.begins_reasoning(prompt_ids)):
+        before = _first_space(model)
+    else:
+        before = _reasoning(model, prompt_ids, lark, rules, thinks=thinks)
     if names_recipients:
         before = f'" "? {before}'  # the prompt ends with the role
     rules.insert(0, f"start: {before} ({' | '.join(choices)})")
@@ -90,26 +98,30 @@ def _in_messages(form: CallFormat) -> CallFormat:
     )
 
 
-def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str]) -> str:
+def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str], *, thinks: bool) -> str:
     """An expression for reasoning before the completion; adds the rules that it needs."""
     if model.answers_in_channels:
-        if _CHANNEL in model.special_ids:
+        if _CHANNEL in model.special_ids:  # gpt-oss has no switch
             begin, end = "<|channel|>analysis<|message|>", "<|end|><|start|>assistant"
-        else:
+        elif thinks:
             begin, end = "to=self<|message|>", "<|eom|><|start|>assistant "
+        else:
+            return ""
         rules.append(f"reasoning: {lark.literal(begin)} {ANYTHING} {lark.literal(end)}")
         return "reasoning?"
     if model.call_format == INKLING:
         rules.append(f"reasoning: {lark.literal(THINKING)} {ANYTHING} {lark.literal(END + ROLE)}")
-        return "reasoning?" if model.prompt_text(prompt_ids[-1:]) == ROLE else f"{lark.literal(ROLE)} reasoning?"
+        role = "" if model.prompt_text(prompt_ids[-1:]) == ROLE else lark.literal(ROLE)
+        return f"{role} reasoning?" if thinks else role
     if model.reasoning_markers is None:
         return _first_space(model)
     begin, end = model.reasoning_markers
     rules += [f"reasoning: thoughts {_SPACE}", lark.until("thoughts", end)]
     if model.begins_reasoning(prompt_ids):
         return "reasoning"
-    # An end alone says that there is no reasoning.
-    return f"({_SPACE} ({lark.literal(begin)} reasoning | {lark.literal(end)} {_SPACE}))?"
+    # With thinking off, Gemma 4 writes both markers after a tool's result. An end alone also says that there is no reasoning.
+    nothing = f"{lark.literal(end)} {_SPACE}"
+    return f"({_SPACE} ({lark.literal(begin)} {'reasoning' if thinks else f'{_SPACE} {nothing}'} | {nothing}))?"
 
 
 def _text_message(model: TextSide, lark: Lark, *, is_json: bool) -> str:

@@ -8,10 +8,12 @@ import pytest
 from llguidance import LLMatcher
 from tokenizers import Tokenizer
 
+from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
 
 TEXT = grammar_of("regex", "Paris|Rome")
@@ -46,6 +48,10 @@ FINAL = "<|channel|>final<|message|>Paris"
         (SPECIAL, "", "<think>Rome?\nNo.</think>\n\nBerlin", False),
         (SPECIAL, "<think>\n", "Rome? No.</think>Paris", True),
         (SPECIAL, "<think>\n", "Paris", False),
+        (SPECIAL, "<think>\n\n</think>\n", "Paris", True),
+        (SPECIAL, "<think>\n\n</think>\n", "<think>Hm.</think>Paris", False),
+        (SPECIAL, "</think>", "</think>Paris", False),
+        (ORDINARY, "<think></think>", "<think>Hm.</think>Paris", False),
         (ORDINARY, "", "Paris", True),
         (ORDINARY, "", "<think>Rome?\nNo.</think>\n\nParis", True),
         (ORDINARY, "<think>\n", "Rome? No.</think>Paris", True),
@@ -70,6 +76,27 @@ def test_answer_is_a_call_or_matches_the_format():
     assert accepts(model, either, tokenizer, "Paris")
     assert accepts(model, only_calls, tokenizer, f"<think>Hm</think>{call}")
     assert not accepts(model, only_calls, tokenizer, "Paris")
+
+
+def test_thinking_off_allows_only_empty_reasoning():
+    model, tokenizer = SPECIAL
+    grammar = answer_grammar(model, (), text=TEXT, thinks=False)
+    assert accepts(model, grammar, tokenizer, "<think>\n</think>\n\nParis")
+    assert not accepts(model, grammar, tokenizer, "<think>Hm.</think>Paris")
+
+
+def test_no_reasoning_follows_the_beginning_of_a_text():
+    model, tokenizer = SPECIAL
+    grammar = answer_grammar(model, tokenizer.encode("It is").ids, text=TEXT, continues=True)
+    assert accepts(model, grammar, tokenizer, "Paris")
+    assert not accepts(model, grammar, tokenizer, "<think>Hm.</think>Paris")
+
+
+def test_marker_that_matches_the_format_stays_text_after_closed_reasoning():
+    model, tokenizer = ORDINARY
+    answer = TextAnswer(model, (), prompt_ids=tokenizer.encode("<think></think>").ids, has_grammar=True)
+    deltas = [answer.push(Generated(*each)) for each in enumerate(model.encode_answer("<think> is a tag"))]
+    assert "".join(delta.text for delta in (*deltas, answer.finish())) == "<think> is a tag"
 
 
 def test_calls_in_channels():

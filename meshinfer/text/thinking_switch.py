@@ -1,0 +1,72 @@
+"""Switches thinking off in the way that a chat template expects, and recognises prompts that have closed the reasoning. Pure.
+
+Most templates read `enable_thinking` or `thinking`. The switch of another is found by rendering a question with each candidate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.base.errors import BadInput
+
+if TYPE_CHECKING:
+    from meshinfer.text.chat_template import Template
+
+Messages = Sequence[Mapping[str, Any]]
+
+_TEXT_HEADERS = ("<|open|>response<|sep|>", "<|START_RESPONSE|>", "<|START_TEXT|>")
+"""Kimi K3 and Command begin the visible text with these."""
+
+
+def ends_after_reasoning(prompt: str, markers: tuple[str, str], structural: Sequence[str]) -> bool:
+    """Whether the visible text follows `prompt`. `structural`: the model's hidden markers."""
+    start, end = markers
+    # Solar ends every message like its reasoning, and repeats its header after it.
+    return prompt.rstrip().endswith((end, *_TEXT_HEADERS, *(start + end + header for header in structural)))
+
+
+@dataclass(frozen=True, slots=True)
+class ThinkingSwitch:
+    """What a template needs, besides `enable_thinking`, to switch thinking off."""
+
+    variables: tuple[tuple[str, object], ...] = ()
+    command: str = ""
+    """A word for the system message, which the template removes."""
+
+    def applied(self, messages: Messages, arguments: Mapping[str, Any]) -> tuple[Messages, dict[str, Any]]:
+        """The conversation and the template's variables, with thinking off."""
+        if self.command:
+            has_system = messages and messages[0].get("role") == "system" and isinstance(messages[0]["content"], str)
+            first, *rest = messages if has_system else [{"role": "system", "content": ""}, *messages]
+            messages = [{**first, "content": first["content"] + self.command}, *rest]
+        # Muse Spark reads the first. Its prompt ends the same either way, so no probe finds that.
+        return messages, {"disable_reasoning": True, **arguments, **dict(self.variables)}
+
+
+NO_EFFORT = ThinkingSwitch((("reasoning_effort", "none"),))
+_CANDIDATES = (
+    ThinkingSwitch(),
+    NO_EFFORT,  # Command
+    ThinkingSwitch((("reasoning_effort", "no_think"),)),  # Hunyuan 3
+    ThinkingSwitch((("reasoning_effort", "minimal"),)),  # Solar
+    ThinkingSwitch((("thinking_mode", "disabled"),)),  # MiniMax M3
+    ThinkingSwitch((("thinking_budget", 0),)),  # Seed
+    ThinkingSwitch(command="/no_think"),  # Nemotron Nano 2
+)
+_QUESTION = ({"role": "user", "content": "probe"},)
+
+
+def find_switch(template: Template, markers: tuple[str, str], structural: Sequence[str]) -> ThinkingSwitch:
+    """The first switch with which the template closes the reasoning, whatever effort a request names."""
+
+    def closes(switch: ThinkingSwitch, effort: str) -> bool:
+        given = {"enable_thinking": False, "thinking": False, "reasoning_effort": effort}
+        messages, arguments = switch.applied(_QUESTION, given)
+        with suppress(BadInput):
+            return ends_after_reasoning(template.render(messages, template_arguments=arguments), markers, structural)
+        return False
+
+    return next((each for each in _CANDIDATES if closes(each, "low") and closes(each, "high")), ThinkingSwitch())
