@@ -343,6 +343,9 @@ RENAMED = {
     "serving.placement.unseen_nodes": "serving.instances",
     "testing.fake_admission": "retired.simulated_engine",
     # classes and functions
+    "models.sources.other_stores:OllamaLayer": "models.sources.ollama_store:OllamaLayer",
+    "models.sources.other_stores:OllamaModel": "models.sources.ollama_store:OllamaModel",
+    "models.sources.other_stores:ollama_models_in": "models.sources.ollama_store:ollama_models_in",
     "testing.engine:FIRST_PATIENCE_SECONDS": "pipeline.step_timeout:FIRST_FLOOR_SECONDS",
     "testing.engine:FIRST_STEPS": "pipeline.step_timeout:FIRST_STEPS",
     "testing.engine:PATIENCE_SECONDS": "pipeline.step_timeout:FLOOR_SECONDS",

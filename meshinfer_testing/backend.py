@@ -339,6 +339,11 @@ class FakeBackend:
             raise UnknownInstance(f"no instance {instance_id}", do="GET /instance lists them")
         return Deleted(instance_id, dict.fromkeys(instance.placement.node_ids, MIB), ())
 
+    async def seconds_until_unload(self, instance: Instance) -> float:
+        del instance
+        await trio.lowlevel.checkpoint()
+        return float("inf")
+
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
         await trio.lowlevel.checkpoint()
         self.keep_alive[model_id] = seconds

@@ -258,6 +258,10 @@ class Backend(Protocol):
         """Free a model's memory when it has been idle for this long."""
         ...
 
+    async def seconds_until_unload(self, instance: Instance) -> float:
+        """How long an instance stays without a further request; infinite if it has no limit."""
+        ...
+
     def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         """Run `request`. The last event is `Finished`. If the request fails, `receive` raises a MeshinferError.
 

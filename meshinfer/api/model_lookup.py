@@ -9,18 +9,24 @@ import trio
 
 from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.client_keys import needs_owner
-from meshinfer.api.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames
+from meshinfer.api.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
-from meshinfer.models.sources.other_stores import FoundModel, find_model
+from meshinfer.models.ollama_names import is_of_ollama
+from meshinfer.models.sources.other_stores import FoundModel, find_model, installed_models, judged
 from meshinfer.models.versions import displaced_versions, namesake_records
 
 _searching = trio.CapacityLimiter(1)
 """One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
 _ANNOUNCE_SECONDS = 10.0
 """How long to wait until this node announces a model that it has stored. It polls every 2 s."""
+_COMPARE_SECONDS = 2.0
+"""The most that a laptop which does not reply delays the comparison of its model with this one's."""
+_listing = trio.CapacityLimiter(1)
+_HEADERS_SECONDS = 3.0
+"""How long a list waits for the headers of other programs' models, which are read once. The others are listed unchecked."""
 
 
 def names_in(backend: Backend, more: Iterable[ModelId] = ()) -> ModelNames:
@@ -40,7 +46,7 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
         return None
     more = tuple(more)
     with trio.CancelScope() as renaming:
-        while (meant := await _resolved(names_in(backend, more), name)) and _is_displaced(backend, meant.model_id):
+        while (meant := await _meant_here(backend, name, more)) and _is_displaced(backend, meant.model_id):
             renaming.deadline = min(renaming.deadline, trio.current_time() + _ANNOUNCE_SECONDS)
             await trio.sleep(0.1)
         return meant
@@ -52,6 +58,40 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
 async def model_with_id(backend: Backend, text: str) -> MeantModel | None:
     """As `known_model`, for routes that take ids: these mean the same model on every node."""
     return await known_model(backend, names_in(backend).name_of_id(text))
+
+
+async def _meant_here(backend: Backend, name: str, more: tuple[ModelId, ...]) -> MeantModel | None:
+    """A name of this laptop's Ollama means its model, unless another laptop offers the very same."""
+    meant = await _resolved(names_in(backend, more), name)
+    if meant is None or meant.own or meant.found or not is_of_ollama(meant.model_id):
+        return meant
+    if meant.model_id not in {*more, *(each.model_id for each in backend.models())}:  # its laptop is away
+        found = await _find(meant.model_id)
+        return replace(meant, found=found) if found and not found.problem else meant
+    with trio.move_on_after(_COMPARE_SECONDS):
+        await backend.registry.compare_found()
+    return await _resolved(names_in(backend, more), name)
+
+
+async def found_to_list(backend: Backend) -> dict[str, FoundModel]:
+    """The usable models that only Ollama or LM Studio holds, on this machine, by the names that mean them. Reads no weights."""
+    found: list[FoundModel] = []
+
+    def search() -> None:
+        found.extend(installed_models())
+        for at, model in enumerate(found):
+            if names.id_here(model.model_id) not in held:
+                found[at] = judged(model)
+
+    names, held = names_in(backend), {each.model_id for each in backend.models()}
+    with trio.move_on_after(_HEADERS_SECONDS):
+        await trio.to_thread.run_sync(search, abandon_on_cancel=True, limiter=_listing)
+    listed: dict[str, FoundModel] = {}
+    for model in tuple(found):
+        if not model.problem and (model_id := names.id_here(model.model_id)) not in held:
+            is_taken = (meant := names.exact(model.name)) and (meant.own or meant.model_id != model_id)
+            listed[model_id if is_taken else plain_name(model.name)] = replace(model, model_id=model_id)
+    return listed
 
 
 async def _resolved(names: ModelNames, name: str) -> MeantModel | None:

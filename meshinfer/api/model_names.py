@@ -28,7 +28,7 @@ from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import NAMED_MODELS, held_named, may_mean, parse_model_name
 from meshinfer.models.lineage import shared_id
-from meshinfer.models.ollama_names import LATEST, ollama_id
+from meshinfer.models.ollama_names import LATEST, ollama_id, without_host
 from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.wire.model_records import (
     CLIENT_KEY,
@@ -230,7 +230,7 @@ class ModelNames:
 
 def plain_name(name: str) -> str:
     """`name` without the parts that Ollama's clients add to it."""
-    return re.sub(rf"(?i)^registry\.ollama\.ai/(library/)?|{LATEST}$", "", name.strip())
+    return re.sub(rf"(?i){LATEST}$", "", without_host(name.strip()))
 
 
 def tagged_name(name: str) -> str:

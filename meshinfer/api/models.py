@@ -14,17 +14,19 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry, nameable_models
+from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.model_defaults import stored_settings
-from meshinfer.api.model_lookup import names_in, usable_model
+from meshinfer.api.model_lookup import found_to_list, names_in, usable_model
 from meshinfer.api.model_names import ModelNames
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import KNOWN, companions_among, not_in_mesh, suggested_model
+from meshinfer.models.sources.other_stores import FoundModel
 
-_Fact = TypeVar("_Fact")
+_Key, _Fact = TypeVar("_Key"), TypeVar("_Fact")
 
 CARD_SECONDS = 2.0
 """How long a list waits for the cards of models on other nodes."""
@@ -33,13 +35,11 @@ CARD_SECONDS = 2.0
 _CONTEXT_FIELDS = ("context_length", "max_model_len", "max_input_tokens")
 
 
-async def facts_in_time(
-    get: Callable[[ModelId], Awaitable[_Fact]], model_ids: Iterable[ModelId]
-) -> dict[ModelId, _Fact]:
+async def facts_in_time(get: Callable[[_Key], Awaitable[_Fact]], model_ids: Iterable[_Key]) -> dict[_Key, _Fact]:
     """What `get` returns for each model. Broken and unreachable models are left out: a list is useful without them."""
-    found: dict[ModelId, _Fact] = {}
+    found: dict[_Key, _Fact] = {}
 
-    async def get_one(model_id: ModelId) -> None:
+    async def get_one(model_id: _Key) -> None:
         with suppress(MeshinferError):
             found[model_id] = await get(model_id)
 
@@ -53,6 +53,17 @@ async def facts_in_time(
 def list_rank(capabilities: Sequence[str]) -> int:
     """Clients start with the first model of a list. So chat models come first, and known embedders last."""
     return 0 if "completion" in capabilities else 2 if capabilities else 1
+
+
+async def found_for(request: Request, backend: Backend) -> Mapping[str, FoundModel]:
+    """The models of other programs that a list shows. A client with its own key may not add them to the mesh."""
+    return {} if client_key_id(request) else await found_to_list(backend)
+
+
+def found_entry(model: FoundModel) -> ModelEntry:
+    """A model that only another program holds. Its digest stands in until the first use."""
+    digest = digest_hex(f"{model.model_id} {model.size_bytes}".encode(), length_bytes=32)
+    return ModelEntry(model.model_id, digest, model.size_bytes, (), "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,17 +84,20 @@ class ModelsApi(Endpoints):
 
     @route("GET", "/v1/models", answer=ModelsAnswer)
     async def _list(self, request: Request) -> Response:
-        """The models of the mesh, for clients of OpenAI and Anthropic."""
-        del request
+        """The models of the mesh and of this laptop's Ollama and LM Studio, for clients of OpenAI and Anthropic."""
         held, names = self._backend.models(), names_in(self._backend)
-        facts = await self._facts(held)
-        return await json_made_in_thread(lambda: self._page(held, facts, names))
+        facts, found = await self._facts(held), await found_for(request, self._backend)
+        return await json_made_in_thread(lambda: self._page(held, facts, names, found))
 
     @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
         name = request.path_params["model_id"]
         meant = await usable_model(self._backend, name)
+        if meant.found:
+            entry = found_entry(meant.found)
+            model = self._public(name, entry, (await self._facts([entry]))[entry.model_id], meant.found.program)
+            return JSONResponse(model)
         if meant.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:
             await self._backend.model_card(meant.model_id)  # waits briefly for its absent node, or names it
         held = self._backend.models()
@@ -103,10 +117,9 @@ class ModelsApi(Endpoints):
     @route("GET", "/models", answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:
         """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
-        del request
         await self._backend.registry.reread()  # `meshinfer pull` asks for this list after it has written a name
         held, names = self._backend.models(), names_in(self._backend)
-        facts = await self._facts(held)
+        facts, found = await self._facts(held), await found_for(request, self._backend)
         away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
         suggested = {} if held else {"suggested": suggested_model(self._backend.topology().nodes)}
         transfers = [
@@ -126,7 +139,7 @@ class ModelsApi(Endpoints):
                 "known": [asdict(model) for model in KNOWN],
                 **suggested,
                 # OpenAI's list is for clients with a base URL that lacks the `/v1`.
-                **self._page(held, facts, names),
+                **self._page(held, facts, names, found),
             }
         )
 
@@ -138,7 +151,13 @@ class ModelsApi(Endpoints):
         model_ids = [entry.model_id for entry in held]
         return dict.fromkeys(model_ids, _Facts()) | await facts_in_time(get, model_ids)
 
-    def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts], names: ModelNames) -> dict[str, Any]:
+    def _page(
+        self,
+        held: Sequence[ModelEntry],
+        facts: Mapping[ModelId, _Facts],
+        names: ModelNames,
+        found: Mapping[str, FoundModel],
+    ) -> dict[str, Any]:
         by_name: dict[str, dict[str, Any]] = {}
         later = companions_among(facts)
         for entry in sorted(held, key=lambda it: (list_rank(facts[it.model_id].capabilities), it.model_id in later)):
@@ -146,11 +165,15 @@ class ModelsApi(Endpoints):
             ids = [] if names.is_unlisted(entry.model_id) else [names.name_of_id(entry.model_id)]
             for name in (*names.listed(entry.model_id), *ids):
                 by_name[name] = self._public(name, entry, facts[entry.model_id])
-        data = list(by_name.values())
-        ends = {"first_id": next(iter(by_name), None), "last_id": next(reversed(by_name), None)}
+        for name, model in found.items():
+            known = _Facts(capabilities=[model.capability] if model.capability else [])
+            by_name.setdefault(name, self._public(name, found_entry(model), known, model.program))
+        data = sorted(by_name.values(), key=lambda each: list_rank(each["meshinfer"]["capabilities"]))
+        ends = {"first_id": data[0]["id"] if data else None, "last_id": data[-1]["id"] if data else None}
         return {"object": "list", "data": data, "has_more": False, **ends}
 
-    def _public(self, name: str, entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
+    def _public(self, name: str, entry: ModelEntry, facts: _Facts, program: str = "") -> dict[str, Any]:
+        """`program`: the one that holds the model, if the mesh does not."""
         # Clients keep or ignore unknown fields, so the fields of both protocols can stand side by side.
         about = {key: value for key, value in entry_to_json(entry).items() if key != "model_id"}
         return {
@@ -165,7 +188,7 @@ class ModelsApi(Endpoints):
             "lifecycle": "active",
             **(dict.fromkeys(_CONTEXT_FIELDS, facts.context_tokens) if facts.context_tokens is not None else {}),
             **(_modalities(facts.capabilities) if facts.capabilities else {}),
-            "meshinfer": {**about, "capabilities": facts.capabilities},
+            "meshinfer": {**about, "capabilities": facts.capabilities, **({"program": program} if program else {})},
         }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -240,6 +241,9 @@ class ServingBackend:
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
         if self._serving.demand is not None:
             await self._serving.demand.keep_loaded(model_id, seconds)
+
+    async def seconds_until_unload(self, instance: Instance) -> float:
+        return await self._serving.demand.seconds_until_unload(instance) if self._serving.demand else math.inf
 
     def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         return self._serving.sessions.generate(request)

@@ -109,13 +109,17 @@ CODING_AGENTS: Mapping[str, CodingAgent] = {
 
 
 def models_to_use(url: str, api_key: str) -> list[str]:
-    """The loaded language models, or all of the mesh if none is loaded."""
+    """The loaded language models, or all of the mesh if none is loaded, or else those of other programs."""
     from meshinfer.models.catalogue import companions_among
 
     instances = get(url, api_key, "/instance")["instances"]
     others = embedders(url, api_key)
     loaded = {each["model_id"] for each in instances if each["state"] != "broken"} - others
-    ids = loaded or {each.get("root", each["id"]) for each in get(url, api_key, "/v1/models")["data"]} - others
+    listed = [] if loaded else get(url, api_key, "/v1/models")["data"]
+    found = [each for each in listed if each.get("meshinfer", {}).get("program")]  # only in Ollama or LM Studio
+    ids = loaded or {each.get("root", each["id"]) for each in listed if each not in found} - others
+    if not ids:
+        return sorted(each["id"] for each in found if "completion" in each["meshinfer"]["capabilities"])
     ids = loaded or ids - companions_among(ids)
     names = mesh_names(url, api_key)
     return sorted(name for each in ids for name in (names.listed(each) if names.is_unlisted(each) else [each]))

@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.models.ollama_names import in_first_tree
 from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.system.file_names import is_absolute
 
@@ -31,7 +32,7 @@ def lineage_at(origin: str, model_id: ModelId) -> str:
     if cached := _IN_HUB_CACHE.search(origin):
         origin = cached[1].replace("--", "/")
     if is_absolute(origin):
-        return digest_hex(_machine(), os.fsencode(origin), length_bytes=3)
+        return digest_hex(_machine(), os.fsencode(in_first_tree(origin)), length_bytes=3)
     if split_tag(origin)[0].casefold() == split_tag(model_id)[0].casefold():
         return PUBLIC
     return origin and digest_hex(origin.casefold().encode(), length_bytes=3)

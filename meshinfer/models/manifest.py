@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 import msgspec
@@ -48,6 +48,8 @@ class FollowedSource:
     """A directory that exists as long as the store does."""
     path: str
     state: str
+    root_inode: int = field(default=0, compare=False)
+    """Tells the store from an empty one that its program has created while the disk was missing. 0: unknown."""
 
 
 @dataclass(frozen=True, slots=True)

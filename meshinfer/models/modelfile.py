@@ -24,6 +24,22 @@ from meshinfer.wire.model_records import ModelSettings
 
 STORED_KEY = "modelfile"
 """The key in `generation_config.json` that has the `ModelSettings` of a model from Ollama's store."""
+RECIPE_FILE = "tokenizer_ollama.json"
+"""Has the `OllamaRecipe` of such a model. Nodes of all releases pass files named `tokenizer*` to an origin."""
+
+RENDERERS: Mapping[str, str] = {
+    "qwen3.5": "Qwen3.5",
+    "qwen3.8": "Qwen3.8",
+    "ornith": "Qwen3.8",
+    "qwen3-coder": "Qwen3-Coder",
+    "qwen3-vl-instruct": "Qwen3-VL",
+    "qwen3-vl-thinking": "Qwen3-VL-Thinking",
+    "glm-4.7": "GLM-4.7",
+    "gemma4-large": "Gemma 4",
+    "gemma4-small": "Gemma 4 E",
+    "harmony": "Harmony",
+}
+"""The templates in Ollama's code that have an equivalent in `text.family_templates`."""
 
 PARAMETERS: Mapping[str, type] = {
     **dict.fromkeys(("num_predict", "min_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
@@ -79,6 +95,18 @@ _SWALLOWED = re.compile(r'\n *((parameter|message) +\w+|system|template|license)
 _ESCAPED = "# JSON"
 """After a quoted value: it has JSON's escapes. Only a text that three quotes cannot hold needs that."""
 _JSON = re.compile(rf'(".*") {_ESCAPED}$', re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class OllamaRecipe:
+    """What Ollama adds to the weights of a model. Two models with equal weights and recipes are the same."""
+
+    template: str = ""
+    """A Go template."""
+    renderer: str = ""
+    """The name of a template in Ollama's code. It replaces `template`."""
+    digest: str = ""
+    """Of the system prompt, parameters, examples and projector."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,12 @@ from meshinfer.base.ids import ModelId
 LATEST = ":latest"
 """Ollama's tag for names without one. Its clients add it to names that they show or send."""
 
+DEFAULT_HOSTS = ("registry.ollama.ai", "ollama.com")
+"""The host of names without one, before and since Ollama 0.40."""
+
+_DEFAULT_HOST = "|".join(map(re.escape, DEFAULT_HOSTS))
+_HOST_PREFIX = re.compile(rf"^(?:{_DEFAULT_HOST})/(?:library/)?", re.IGNORECASE)
+_IN_SECOND_TREE = re.compile(r"(?<=[/\\])manifests-v2([/\\])([^/\\]+)(?=(?:[/\\][^/\\]+){3}$)")
 _OLLAMA_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/:-]{0,255}")
 _WORD = re.compile(r"(?:q|mxfp|nvfp|bf|fp)\d+|v?\d+(?:\.\d+)*[a-z]*|[a-z]+")
 _SAME_MODEL = re.compile(
@@ -35,8 +41,22 @@ def models_named(name: str, model_ids: Iterable[ModelId]) -> list[ModelId]:
 
 def ollama_id(name: str) -> ModelId | None:
     """The id that a model from Ollama's store gets here: `ollama/llama3.2-1b` for `llama3.2:1b`. None for other text."""
-    name = name.strip().removeprefix("registry.ollama.ai/").removeprefix("library/").removesuffix(LATEST)
+    name = without_host(name.strip()).removeprefix("library/").removesuffix(LATEST)
     return ModelId(f"ollama/{id_part(name)}") if _OLLAMA_NAME.fullmatch(name) else None
+
+
+def without_host(name: str) -> str:
+    """`name` without Ollama's default host and namespace."""
+    return _HOST_PREFIX.sub("", name)
+
+
+def in_first_tree(path: str) -> str:
+    """The path that a manifest in `manifests-v2` had in `manifests`. Other paths stay as they are."""
+
+    def earlier(found: re.Match[str]) -> str:
+        return f"manifests{found[1]}{DEFAULT_HOSTS[0] if found[2] in DEFAULT_HOSTS else found[2].replace('%3A', ':')}"
+
+    return _IN_SECOND_TREE.sub(earlier, path)
 
 
 def is_of_ollama(model_id: str) -> bool:

@@ -28,7 +28,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -46,12 +46,14 @@ from meshinfer.text.encoding import ANCHOR, TokenCache, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
+from meshinfer.text.go_template.chat import GoChatTemplate
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
+from meshinfer.text.ollama_templates import chosen_templates
 from meshinfer.text.thinking_switch import NO_EFFORT, ThinkingSwitch, find_switch
 from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, INKLING, CallFormat
@@ -147,7 +149,7 @@ class TextModel(TextSide):
         stops = _stop_ids(tokenizer, config, generation_config, names)
         stops = stops or _stop_ids(tokenizer, {"eos_token_id": defaults.get("eos_token_ids")}, {}, {})
         stops = list(dict.fromkeys([*stops, *(llama.end_ids if llama else ())]))
-        chat, tools = _templates(directory, tokenizer_config, defaults, partial(ChatTemplate, names=names, clock=clock))
+        chat, tools = _templates(directory, tokenizer_config, defaults, names, clock)
         if chat is None and (source := deepseek_template(str(config.get("model_type")))):
             chat = ChatTemplate(source, names, clock)
         parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
@@ -203,7 +205,10 @@ class TextModel(TextSide):
     @cached_property
     def reasoning_markers(self) -> tuple[str, str] | None:
         source = self._template.source if self._template else ""
-        return reasoning_markers(source + self._template_text, _Vocabulary(self._tokenizer))
+        known = reasoning_markers(source + self._template_text, _Vocabulary(self._tokenizer))
+        if known is None and isinstance(self._template, GoChatTemplate) and not self.answers_in_channels:
+            return self._template.reasoning_markers
+        return known
 
     @cached_property
     def structural_markers(self) -> tuple[str, ...]:
@@ -384,14 +389,15 @@ def _templates(
     directory: Path,
     tokenizer_config: Mapping[str, Any],
     defaults: Mapping[str, Any],
-    compile_template: Callable[[str], ChatTemplate],
+    names: Mapping[str, str],
+    clock: Callable[[], datetime],
 ) -> tuple[Template | None, Template | None]:
     """The templates for conversations without and with tools, chosen as by mlx-lm."""
     named = function_template(tokenizer_config.get("chat_template_type"))
     if named:
         return named, named
-    sources = template_sources(directory, tokenizer_config)
-    chat, tools = (compile_template(source) if source else None for source in (sources.chat, sources.tools))
+    chosen = chosen_templates(directory, template_sources(directory, tokenizer_config), clock)
+    chat, tools = (ChatTemplate(it, names, clock) if isinstance(it, str) else it for it in (chosen.chat, chosen.tools))
     return chat or function_template(defaults.get("chat_template_type")), tools
 
 

@@ -25,6 +25,7 @@ from meshinfer.base.threads import pause
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
+from meshinfer.text.ollama_templates import template_texts
 from meshinfer.text.tokenizer import vocabulary_difference
 from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.large_values import STEP_BYTES, pack, receive_value, send_packed
@@ -64,6 +65,7 @@ class _PromptServer:
             others = {
                 "load": self._load,
                 "vocabulary_difference": vocabulary_difference,
+                "template_texts": template_texts,
                 "writes_unknown_calls": writes_unknown_calls,
             }
             return pack(("result", (others.get(name) or getattr(self._model, name))(*arguments, **options)))

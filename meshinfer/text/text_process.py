@@ -200,6 +200,19 @@ def writes_unknown_calls(source: str, parser: str) -> bool:
     return "tool_calls" in source and PromptProcess().ask("writes_unknown_calls", source, parser)
 
 
+def template_texts(directory: Path) -> tuple[str, str]:
+    """As `ollama_templates.template_texts`, in another process."""
+    return _template_texts(directory, tokenizer_time(directory))
+
+
+@lru_cache(maxsize=64)
+def _template_texts(directory: Path, written_ns: int) -> tuple[str, str]:
+    """Cached, because some clients ask about every model whenever they list them."""
+    del written_ns
+    chat, tools = PromptProcess().ask("template_texts", directory)
+    return chat, tools
+
+
 def vocabulary_difference(one: Path, other: Path) -> str:
     """As `tokenizer.vocabulary_difference`, in another process."""
     return _difference(one, other, tokenizer_time(one), tokenizer_time(other))

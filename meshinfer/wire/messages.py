@@ -387,6 +387,9 @@ class KeepLoaded:
     seconds: Annotated[float, finite(0)]
 
 
+STAYS_LOADED = "stays-loaded/1"
+"""Request to the same node, with a `KeepLoaded`. The reply is one with the time that remains, at most that of the request."""
+
 TAKE_SHARE = "take-share/1"
 
 

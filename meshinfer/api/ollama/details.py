@@ -15,7 +15,7 @@ _BITS = {"mxfp4": 4.25, "nvfp4": 4.5, "mxfp8": 8.25} | {
 }
 """Bits per weight with its share of the scales, which are packed as well."""
 _FLOATS = {"bfloat16": "BF16", "float16": "F16", "float32": "F32"}
-_REASONS = re.compile(r"enable_thinking|reasoning_effort|<think>|\bthinking\b|<\|channel")
+_REASONS = re.compile(r"enable_thinking|reasoning_effort|<think>|\bthinking\b|<\|channel|\.Thinking\b")
 
 
 def details(card: ModelCard | None) -> dict[str, Any]:
@@ -59,7 +59,7 @@ def capabilities(template: str, *, can_infill: bool = False, of_card: Sequence[s
     found = list(of_card)
     if "completion" not in found:  # an embedder may have the template of the model that it was made from
         return found
-    if re.search(r"\btools\b", template):
+    if re.search(r"\btools\b|\.Tools\b", template):
         found.append("tools")
     if can_infill:
         found.append("insert")

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import math
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NotRequired
 
@@ -19,23 +22,26 @@ from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_defaults import stored_settings
 from meshinfer.api.model_lookup import look_up, name_keeper, names_in, up_to_date, usable_model
 from meshinfer.api.model_names import MeantModel, tagged_name
-from meshinfer.api.models import facts_in_time, list_rank
+from meshinfer.api.models import facts_in_time, found_entry, found_for, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.request_fields import positive_limit
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
+from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import companions_among, not_in_mesh
-from meshinfer.models.modelfile import format_modelfile, format_parameters
+from meshinfer.models.modelfile import RECIPE_FILE, format_modelfile, format_parameters
+from meshinfer.models.sources.ollama_store import read_ollama_manifest
+from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
-from meshinfer.text.text_process import writes_unknown_calls
+from meshinfer.text.text_process import template_texts, writes_unknown_calls
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.model_records import ModelSettings
 
@@ -43,7 +49,7 @@ VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients reject servers with a lower one than they know; VS Code wants 0.6.4."""
 
 _FOREVER_SECONDS = 100 * 365 * 86400
-"""For `expires_at`, which does not show `keep_alive`."""
+"""For `expires_at` of a model that stays loaded."""
 _MAX_BODY_BYTES = 1024 * 1024
 
 
@@ -72,10 +78,10 @@ class OllamaModelsApi(Endpoints):
 
     @route("GET", "/api/tags")
     async def _tags(self, request: Request) -> Response:
-        """The models of the mesh."""
-        del request
+        """The models of the mesh, and of this laptop's Ollama and LM Studio."""
         held, names = self._backend.models(), names_in(self._backend)
         cards = await self._cards({entry.model_id for entry in held})
+        found = await found_for(request, self._backend)
 
         def answer() -> dict[str, Any]:
             later = companions_among([entry.model_id for entry in held])
@@ -84,9 +90,25 @@ class OllamaModelsApi(Endpoints):
                 for entry in sorted(held, key=lambda each: each.model_id in later)
                 for name, meant in names.listed(entry.model_id).items()
             ]
+            listed = {each["name"] for each in models}
+            models += [self._about_found(name, each) for name, each in found.items() if tagged_name(name) not in listed]
             return {"models": sorted(models, key=lambda each: list_rank(each.get("capabilities", ())))}
 
         return await json_made_in_thread(answer)
+
+    def _about_found(self, name: str, model: FoundModel) -> dict[str, Any]:
+        """Blocks."""
+        about, at = _about(name, MeantModel(model.model_id), found_entry(model), None, 0), self._started
+        with suppress(OSError):
+            at = model.path.lstat().st_mtime
+        about["details"]["format"] = "safetensors" if model.path.is_dir() else "gguf"
+        if ollama := read_ollama_manifest(model.path):
+            config = ollama.config
+            about["details"] |= {"family": config.model_family, "families": [config.model_family]}
+            about["details"] |= {"parameter_size": config.model_type, "quantization_level": config.file_type}
+        return (
+            about | {"modified_at": timestamp(at)} | ({"capabilities": [model.capability]} if model.capability else {})
+        )
 
     def _date(self, meant: MeantModel) -> str:
         return timestamp(meant.own.at_ms / 1000 if meant.own else self._started)
@@ -106,8 +128,12 @@ class OllamaModelsApi(Endpoints):
         cards = await self._cards({one.placement.model_id for one in ready})
         nodes = self._backend.topology().nodes
         accelerated = {card.node_id for card in nodes if not card.accelerator.casefold().startswith("cpu")}
+        by_id = {one.instance_id: one for one in ready}
+        left = await facts_in_time(lambda key: self._backend.seconds_until_unload(by_id[key]), by_id)
         models: list[dict[str, Any]] = []
         for instance in ready:
+            seconds = left.get(instance.instance_id, math.inf)
+            ends_at = time.time() + seconds if seconds < _FOREVER_SECONDS else self._started + _FOREVER_SECONDS
             placement = instance.placement
             card, context = cards.get(placement.model_id, (None, 0))
             models.append(
@@ -115,7 +141,7 @@ class OllamaModelsApi(Endpoints):
                     **_about(*self._name_in_use(placement.model_id), held[placement.model_id], card, context),
                     "size": _resident_bytes(instance),
                     "size_vram": _resident_bytes(instance, accelerated),
-                    "expires_at": timestamp(self._started + _FOREVER_SECONDS),
+                    "expires_at": timestamp(ends_at),
                     "context_length": context or placement.context_tokens,
                 }
             )
@@ -133,7 +159,7 @@ class OllamaModelsApi(Endpoints):
             raise not_in_mesh(model_id, (ModelId(name) for each in held for name in names.listed(each)))
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
-        template, tools = await trio.to_thread.run_sync(chat_templates, directory)
+        template, tools = await trio.to_thread.run_sync(chat_templates, directory, limiter=self._template_checks)
         is_unknown = await trio.to_thread.run_sync(
             _has_unknown_calls, directory, tools or template, abandon_on_cancel=True, limiter=self._template_checks
         )
@@ -169,7 +195,13 @@ class OllamaModelsApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others."""
         name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
-        await delete_named(self._backend, await look_up(self._backend, name))
+        meant = await look_up(self._backend, name)
+        if meant.found:
+            raise Refused(
+                f"only {meant.found.program} holds {meant.found.name}, and meshinfer never changes its files",
+                do=f"delete it in {meant.found.program} itself; `meshinfer list` shows where each model is",
+            )
+        await delete_named(self._backend, meant)
         return Response()
 
     async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
@@ -230,6 +262,8 @@ def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> 
 
 def chat_templates(directory: Path) -> tuple[str, str]:
     """The chat template of a model, and the one for conversations with tools if it has another one."""
+    if (directory / RECIPE_FILE).exists():
+        return template_texts(directory)
     sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
     return sources.chat or "", sources.tools or ""
 

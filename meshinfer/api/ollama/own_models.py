@@ -164,7 +164,10 @@ def _parse(sent: Mapping[str, Any]) -> tuple[_CreateBody, Modelfile]:
         raise BadParameter("from", "'from' is missing", expected="the name of a model")
     if is_path(base) or base.startswith("@"):
         raise BadInput(f"{file.places.get('FROM', 'from')}: {base[:256]} is a file", do=_USE_COMMAND)
-    supported_sampling(body.parameters, (), "parameters")  # refuses other samplers unless they are off
+    # This refuses the samplers of other programs, unless they are off.
+    supported_sampling(
+        {name: it for name, it in body.parameters.items() if name not in UNUSED_PARAMETERS}, (), "parameters"
+    )
     parameters = without_nulls({"think": body.think, **body.parameters})
     unused = [f"{name} is not applied: {UNUSED_PARAMETERS[name]}." for name in parameters if name in UNUSED_PARAMETERS]
     settings = ModelSettings(

@@ -43,9 +43,16 @@ from meshinfer.api.request_fields import (
     with_parsed_messages,
     without_nulls,
 )
-from meshinfer.api.sampling_options import SamplingOptions, is_sampling_option, supported_sampling, with_sampling
+from meshinfer.api.sampling_options import (
+    REFUSED_UNLESS,
+    SamplingOptions,
+    is_sampling_option,
+    supported_sampling,
+    with_sampling,
+)
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import shown, validated
+from meshinfer.models.modelfile import UNUSED_PARAMETERS
 
 DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling. A model's own values come first (`model_defaults`)."""
@@ -180,6 +187,7 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
     if not earlier_images:
         refuse_misplaced(body, ("images",), f"messages.{len(messages) - 1}.images")
     warnings = _unread(body, ("prompt", "system", "images", "context", "suffix", "template"), "/api/chat")
+    warnings += _unused_samplers(body)
     noted = with_notes(messages, warnings)
     return OllamaRequest(parsed, "answer", replace(_common(parsed, tools), messages=noted, warnings=tuple(warnings)))
 
@@ -194,7 +202,7 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     if not (parsed.prompt or parsed.suffix or parsed.images):
         refuse_misplaced(body, ("messages", "input"), "prompt")
         return _without_prompt(parsed)
-    warnings = _unread(body, ("messages", "tools"), "/api/generate")
+    warnings = _unread(body, ("messages", "tools"), "/api/generate") + _unused_samplers(body)
     warnings += _unread(body, ("system", "context"), "fill-in-the-middle") if parsed.suffix else []
     common = replace(_common(parsed, None), warnings=tuple(warnings))
     content = _with_images(parsed.prompt, parsed.images, "images") if parsed.images else parsed.prompt
@@ -238,6 +246,14 @@ class ContextWriter:
 def _unread(body: Mapping[str, Any], names: Sequence[str], reader: str) -> list[str]:
     """Warnings for input that Ollama ignores, too."""
     return [left_out(name, f"{reader} does not read it") for name in names if body.get(name)]
+
+
+def _unused_samplers(body: Mapping[str, Any]) -> list[str]:
+    """Warnings for samplers that Ollama has had, and now ignores."""
+    options = body.get("options")
+    given = without_nulls({**body, **(options if isinstance(options, Mapping) else {})})
+    names = (name for name in ("mirostat", "tfs_z") if name in given and given[name] not in REFUSED_UNLESS[name])
+    return [left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names]
 
 
 def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
@@ -368,6 +384,7 @@ def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, An
         for name in _LIMIT_NAMES:
             if name in named:
                 named.setdefault("num_predict", named.pop(name))
+        named = {name: value for name, value in named.items() if name not in UNUSED_PARAMETERS}
         given["options"] = supported_sampling(named, Options.model_fields, "options")
         refuse_misspelt(given["options"], Options.model_fields, "options")
     return given

@@ -20,7 +20,7 @@ from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole
 from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.hub_copies import HubCopy
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.ollama_names import in_first_tree, ollama_id
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
@@ -28,13 +28,8 @@ from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub_address import HUB_PREFIXES, is_tagged, repository_of
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
-from meshinfer.models.sources.other_stores import (
-    OLLAMA,
-    OllamaModel,
-    find_model,
-    ollama_models_in,
-    read_ollama_manifest,
-)
+from meshinfer.models.sources.ollama_store import OllamaModel, ollama_models_in, read_ollama_manifest
+from meshinfer.models.sources.other_stores import OLLAMA, find_model
 from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
@@ -169,9 +164,12 @@ def source_at(
 
 
 def is_same_place(one: str, other: str) -> bool:
-    """Whether two origins are paths of the same model: through links, or in two revisions in the hub's cache."""
+    """Whether two origins are paths of the same model: through links, in two revisions in the hub's cache, or in
+    both of Ollama's trees.
+    """
     if not (is_absolute(one) and is_absolute(other)):
         return False
+    one, other = in_first_tree(one), in_first_tree(other)  # in the second, the copies of a model link to one blob
     return Path(one).resolve() == Path(other).resolve() or _REVISION.sub("", one) == _REVISION.sub("", other)
 
 
@@ -179,8 +177,8 @@ def _held(name: str, store: ModelStore) -> Manifest | None:
     """The stored model with exactly this name, alias or name in Ollama."""
     if (own := ollama_id(name)) and ":" in name and (held := store.manifest(own)):
         found = find_model(name)
-        is_namesake = found and found.program == OLLAMA and found.model_id != own and held.origin != str(found.path)
-        return None if is_namesake else held
+        is_other = found and found.program == OLLAMA and found.model_id != own
+        return None if found and is_other and not is_same_place(held.origin, str(found.path)) else held
     with suppress(BadInput):
         return store.manifest(parse_model_name(name, [model.model_id for model in store.held()]))
     return None

@@ -9,6 +9,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.manifest import FollowedSource
+from meshinfer.models.sources.ollama_store import present_manifest, read_ollama_manifest
 from meshinfer.models.sources.other_stores import HUB_CACHE, OLLAMA, FoundModel, lm_studio_folders, newest_snapshot
 
 
@@ -20,16 +21,20 @@ def followed_source(found: FoundModel) -> FollowedSource:
         root = snapshot_of(found.path).parents[2]
     else:
         root = next((each for each in lm_studio_folders() if each in found.path.parents), found.path.parent)
-    return FollowedSource(found.program, str(root), str(found.path), _state(found.program, found.path))
+    inode = root.stat().st_ino % 2**63 if found.program == OLLAMA else 0  # ReFS has 128 bits
+    return FollowedSource(found.program, str(root), str(found.path), _state(found.program, found.path), inode)
 
 
 def source_now(known: FollowedSource) -> FollowedSource | None:
     """The present state of a source; None if its program has removed it.
 
-    A store that is unreadable or missing as a whole counts as unchanged: its disk may be disconnected.
+    A store that is unreadable or missing as a whole counts as unchanged: its disk may be disconnected. So does one of
+    Ollama with a damaged manifest or an unknown layout.
     """
     path = Path(known.path)
     try:
+        if known.program == OLLAMA:
+            return _in_ollama(known)
         if known.program == HUB_CACHE:
             snapshot = snapshot_of(path)
             newest = (newest_snapshot(snapshot.parents[1]) or snapshot) / path.relative_to(snapshot)
@@ -40,6 +45,17 @@ def source_now(known: FollowedSource) -> FollowedSource | None:
         return None if is_removed else known
     except (OSError, ValueError, MeshinferError):  # also a config that is half written
         return known
+
+
+def _in_ollama(known: FollowedSource) -> FollowedSource | None:
+    inode = Path(known.root).stat().st_ino % 2**63
+    if (path := present_manifest(Path(known.path))) is None:
+        is_same_store = known.root_inode in {0, inode}
+        return None if is_same_store or any(Path(known.root).iterdir()) else known
+    model = read_ollama_manifest(path)
+    if model is None or not model.layers or not all(os.access(blob, os.R_OK) for blob in model.blobs("model")):
+        return known
+    return FollowedSource(OLLAMA, known.root, str(path), _state(OLLAMA, path), inode)
 
 
 def snapshot_of(path: Path) -> Path:

@@ -2,29 +2,40 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.modelfile import PARAMETERS, STORED_KEY
+from meshinfer.models.modelfile import PARAMETERS, RECIPE_FILE, RENDERERS, STORED_KEY, OllamaRecipe
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import take_gguf
-from meshinfer.models.sources.local_files import state_of
-from meshinfer.models.sources.other_stores import OllamaModel
+from meshinfer.models.sources.local_files import blob_digest, state_of
+from meshinfer.models.sources.ollama_store import OllamaModel
+from meshinfer.wire.messages import ModelInfo
 from meshinfer.wire.model_records import ModelSettings
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p")
 """The options that a model can suggest in its `generation_config.json`."""
 _SETTINGS = ("system", "params", "messages")
 _APPLIED = ("model", "projector", "license", *_SETTINGS)
-_NOT_APPLIED = {"template": "template (the chat template of the GGUF file is used)"}
+_TEMPLATES = ("prompt", "template")
+"""The first is the name in early releases of Ollama."""
+_BY_FAMILY = {
+    "qwen35": "qwen3.5",
+    "qwen35moe": "qwen3.5",
+    "gemma4": "gemma4",
+    "gptoss": "harmony",
+    "gpt-oss": "harmony",
+}
+"""Renderers for models that were created without any template."""
 _OWN_TEMPLATE = "{# The model's own template: #}"
 
 
@@ -39,8 +50,8 @@ class OllamaSource:
         """See `ChangingSource`."""
         del watch, held
         state = state_of(layer.blob for layer in self.model.layers if layer.kind in _APPLIED and layer.blob.exists())
-        # Earlier releases took only some settings, so their copies count as changed.
-        return state + self.model.problem + (" settings" if any(map(self.model.blobs, _SETTINGS)) else "")
+        # Earlier releases stored no recipe, so their copies count as changed.
+        return state + self.model.problem + (f" {digest_hex(recipe)}" if (recipe := _recipe_file(self.model)) else "")
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Take the model.
@@ -56,13 +67,16 @@ class OllamaSource:
                 do="pull the directory or the hub repository that it was made from",
             )
         for layer in model.layers:
-            if layer.kind in ("model", *_SETTINGS) and not layer.blob.is_file():
+            if layer.kind in ("model", *_SETTINGS, *_TEMPLATES) and not layer.blob.is_file():
                 raise CorruptModel(
                     f"{layer.blob} of Ollama's {model.name} is missing", do=f"`ollama pull {model.name}`"
                 )
         staging.begin(f"ollama {model.name}")
         promised = take_gguf(model.blobs("model"), staging, watch, next(iter(model.blobs("projector")), None))
-        left_out = [_NOT_APPLIED.get(each.kind, each.kind) for each in model.layers if each.kind not in _APPLIED]
+        left_out = [each.kind for each in model.layers if each.kind not in (*_APPLIED, *_TEMPLATES)]
+        if recipe := _recipe_file(model):
+            (staging.files / RECIPE_FILE).write_bytes(recipe)
+            _correct_notes(model, staging.notes)
         settings = _settings_of(model)
         left_out += [f"parameter {name}" for name in settings.parameters if name not in PARAMETERS]
         if settings != ModelSettings():
@@ -75,6 +89,64 @@ class OllamaSource:
         if left_out:
             staging.notes.append(f"Not applied from the Modelfile of {model.name}: {', '.join(left_out)}.")
         return promised
+
+
+def is_same_model(model: OllamaModel, info: ModelInfo) -> bool:
+    """Whether a stored model has the weights, template and settings of this one. Reads no weights. Raises OSError."""
+    stored = next((file.sha256 for file in info.files if file.name == RECIPE_FILE), "")
+    own = hashlib.sha256(recipe).hexdigest() if (recipe := _recipe_file(model)) else ""
+    return stored == own and _has_weights(model, info)
+
+
+def lacks_recipe(model: OllamaModel, info: ModelInfo, directory: Path) -> bool:
+    """Whether the stored model in `directory` is this one, as a release took it that knew no `OllamaRecipe`.
+
+    Raises:
+        CorruptModel, OSError: one of them cannot be read.
+    """
+    if any(file.name == RECIPE_FILE for file in info.files) or not (_recipe_file(model) and _has_weights(model, info)):
+        return False
+    settings = msgspec.json.decode(msgspec.json.encode(replace(_settings_of(model), license="")))
+    return read_json(directory / "generation_config.json").get(STORED_KEY) in (None, settings)
+
+
+def _has_weights(model: OllamaModel, info: ModelInfo) -> bool:
+    return not model.problem and any(file.sha256 == blob_digest(model.blobs("model")[0]) for file in info.files)
+
+
+def _recipe_file(model: OllamaModel) -> bytes:
+    """Empty if the model has only weights."""
+    return b"" if (recipe := _recipe_of(model)) == OllamaRecipe() else msgspec.json.encode(recipe)
+
+
+def _recipe_of(model: OllamaModel) -> OllamaRecipe:
+    config = model.config
+    template = _last_text([blob for kind in _TEMPLATES for blob in model.blobs(kind) if blob.exists()])
+    is_bare = "".join(template.split()) in {"", "{{.Prompt}}"}
+    renderer = config.renderer or (_BY_FAMILY.get(config.model_family, "") if is_bare else "")
+    if renderer == "gemma4":  # E2B and E4B have less than 12B weights
+        billions = config.model_type.partition(".")[0].removesuffix("B")
+        is_large = config.model_type.endswith("B") and billions.isdecimal() and int(billions) >= 11
+        renderer = "gemma4-large" if is_large else "gemma4-small"
+    blobs = [f"{kind} {blob.name}".encode() for kind in ("projector", *_SETTINGS) for blob in model.blobs(kind)]
+    return OllamaRecipe("" if renderer else template, renderer, digest_hex(*blobs) if blobs else "")
+
+
+def _correct_notes(model: OllamaModel, notes: list[str]) -> None:
+    """Replace the note on a GGUF file without a chat template if Ollama has one for it."""
+    recipe = _recipe_of(model)
+    lacking = [note for note in notes if "has no chat template" in note]
+    if lacking and (recipe.template or recipe.renderer in RENDERERS):
+        notes.remove(lacking[0])
+    elif lacking and recipe.renderer:
+        notes.append(
+            f"Ollama's built-in template {recipe.renderer} is not available, so thinking and tool calls may be "
+            "unreliable. The model's GGUF file on Hugging Face has a template: `meshinfer models search` finds it."
+        )
+
+
+def _last_text(blobs: list[Path]) -> str:
+    return blobs[-1].read_bytes().decode("utf-8-sig", "replace") if blobs else ""
 
 
 class _Message(msgspec.Struct):
@@ -92,6 +164,7 @@ def _settings_of(model: OllamaModel) -> ModelSettings:
         "".join(blob.read_text(encoding="utf-8-sig", errors="replace") for blob in model.blobs("system")[-1:]),
         {name: value for blob in model.blobs("params") for name, value in read_json(blob).items()},
         tuple((each.role, each.content) for messages in lists for each in messages),
+        "\n".join(_last_text([blob]) for blob in model.blobs("license") if blob.exists()),
     )
 
 

@@ -1,37 +1,31 @@
 """Finds the models that other programs hold on this machine: Ollama, LM Studio, and the cache of the Hugging Face hub.
 
-Only names, sizes and configs are read, so a search takes milliseconds. A store that cannot be read has no models. Ollama's is:
-
-    ROOT/manifests/HOST/NAMESPACE/NAME/TAG    JSON: the layers of a model, each with a media type and a digest
-    ROOT/blobs/sha256-HEX                     a layer: the GGUF file, a system prompt, parameters, an adapter, …
+Only names, sizes and configs are read, so a search takes milliseconds. A store that cannot be read has no models.
 """
 
 from __future__ import annotations
 
 import os
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
-from urllib.parse import quote
-
-import msgspec
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
 from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
 from meshinfer.models.catalogue import forms_named, parse_model_name
-from meshinfer.models.disk import paths_like
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.filenames import CONFIG, is_weights, missing_shards
 from meshinfer.models.formats.gguf import gguf_models_in, gguf_parts, is_gguf, name_of_whole, read_model_header
-from meshinfer.models.formats.gguf_architectures import llama_refusal
+from meshinfer.models.formats.gguf_architectures import Pooling, gguf_pooling, llama_refusal
 from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.runnable import check_config, check_names, named_files
 from meshinfer.models.lineage import distinct_id, lineage_at
-from meshinfer.models.ollama_names import LATEST, id_part, ollama_id
+from meshinfer.models.ollama_names import LATEST, id_part, in_first_tree, ollama_id, without_host
+from meshinfer.models.sources.ollama_store import ollama_models, read_ollama_manifest
 from meshinfer.models.sources.quantisations import chosen_files, is_model, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import ModelStore
 
@@ -54,6 +48,8 @@ class FoundModel:
     """Why it cannot run here, if that is known without reading its weights."""
     extra: str = ""
     """The extra that it needs. Only `not_stored` reads a GGUF file's header for this."""
+    capability: str = ""
+    """`completion`, `embedding` or `rerank`, if that header was read."""
 
     @property
     def distinct_id(self) -> ModelId:
@@ -77,32 +73,46 @@ def found_models() -> tuple[FoundModel, ...]:
 def not_stored(store: ModelStore, *, reads_headers: bool = True) -> tuple[FoundModel, ...]:
     """The entries of `found_models` that are not in `store`, under any id. Blocks."""
     manifests = store.manifests()
-    known = {each.info.card.model_id for each in manifests} | {each.origin for each in manifests}
+    known = {each.info.card.model_id for each in manifests} | {in_first_tree(each.origin) for each in manifests}
     known |= {each.info.repository.rpartition("@")[0] for each in manifests}
-    others = (model for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
-    return tuple(map(_judged, others) if reads_headers else others)
+    others = (each for each in found_models() if known.isdisjoint((each.model_id, in_first_tree(str(each.path)))))
+    return tuple(map(judged, others) if reads_headers else others)
 
 
-def _judged(model: FoundModel) -> FoundModel:
-    """`model` with what the header of its GGUF file shows, which takes up to 0.1 s."""
+def judged(model: FoundModel) -> FoundModel:
+    """`model` with what the header of its GGUF file shows, which takes up to 0.1 s the first time. Blocks."""
     ollama = read_ollama_manifest(model.path)
     file = next(iter(ollama.blobs("model")), model.path) if ollama else model.path
-    if model.problem or not is_gguf(file):
-        return model
     try:
-        header = read_model_header(gguf_parts(file), vocabulary=False)
+        if model.problem or not (ollama or is_gguf(file)):
+            return model
+        statuses = [(part, part.stat()) for part in gguf_parts(file)]
+        return replace(model, **_verdict(*((part, each.st_size, each.st_mtime_ns) for part, each in statuses)))
     except (CorruptModel, OSError):
         return replace(model, problem="its file is incomplete or damaged")
+
+
+@lru_cache(maxsize=1024)
+def _verdict(*files: tuple[Path, int, int]) -> dict[str, str]:
+    """Fields of `FoundModel`. The size and time of each file are only keys of the cache."""
+    header = read_model_header([path for path, _, _ in files], vocabulary=False)
     if not header.architecture:
-        return model
+        return {}
     if refusal := llama_refusal(header):
-        return replace(model, problem=f"it {refusal}")
-    return replace(model, extra=LLAMA if mlx_refusal(header) else "")
+        return {"problem": f"it {refusal}"}
+    pooling = gguf_pooling(header)
+    capability = "completion" if pooling is None else "rerank" if pooling is Pooling.RANK else "embedding"
+    return {"extra": LLAMA if mlx_refusal(header) else "", "capability": capability}
+
+
+def installed_models() -> list[FoundModel]:
+    """The models that the user has chosen in Ollama or LM Studio. The hub's cache also fills by itself. Blocks."""
+    return list({each.model_id: each for each in (*_of_ollama(), *_of_lm_studio())}.values())
 
 
 def find_model(name: str) -> FoundModel | None:
     """The model that another program holds under this name, or that gets this id here. Blocks."""
-    wanted = [name.strip(), f"{name.strip()}{LATEST}", (":" in name and ollama_id(name)) or ""]
+    wanted = [plain := without_host(name.strip()), f"{plain}{LATEST}", (":" in name and ollama_id(name)) or ""]
     with suppress(BadInput):
         wanted.append(parse_model_name(name))
     models = found_models()
@@ -230,107 +240,3 @@ def _directories(root: Path) -> list[Path]:
         return sorted(path for path in root.iterdir() if not path.name.startswith(".") and path.is_dir())
     except OSError:
         return []
-
-
-# --- Ollama's store --------------------------------------------------------------------------------
-
-
-_MEDIA_TYPE = "application/vnd.ollama.image."
-_DIGEST = re.compile(r"sha256[:-]([0-9a-f]{64})")
-_MAX_MANIFEST_BYTES = 1024 * 1024
-_SERVICE_ROOTS = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/.ollama/models", "/var/lib/ollama/models",
-                  "/var/lib/ollama", "/var/snap/ollama/common/models")  # fmt: skip
-"""Where Ollama's Linux service stores models, if its own installer or a distribution set it up."""
-
-
-@dataclass(frozen=True, slots=True)
-class OllamaLayer:
-    """One file of a model."""
-
-    kind: str
-    """`model`, `adapter`, `projector`, `template`, `system`, `params`, `messages`, `license`, …"""
-    blob: Path
-    size_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class OllamaModel:
-    """A manifest."""
-
-    manifest: Path
-    name: str
-    """As `ollama list` shows it."""
-    layers: tuple[OllamaLayer, ...]
-
-    def blobs(self, kind: str) -> list[Path]:
-        return [layer.blob for layer in self.layers if layer.kind == kind]
-
-    @property
-    def problem(self) -> str:
-        """Why it cannot run here, according to the manifest; empty if no reason is known."""
-        if len(self.blobs("model")) != 1:
-            return "it is not stored as one GGUF file"
-        if self.blobs("adapter"):
-            return "it has a LoRA adapter in GGUF format, which cannot be applied"
-        return ""
-
-
-class _Layer(msgspec.Struct, rename="camel"):
-    media_type: str
-    digest: str
-    size: int = 0
-
-
-class _Manifest(msgspec.Struct):
-    layers: list[_Layer]
-
-
-def ollama_models() -> Iterator[OllamaModel]:
-    """The models in all of Ollama's stores on this machine that this user can read."""
-    services = (root for root in _SERVICE_ROOTS if Path(root).is_absolute())  # on Windows, anybody could create them
-    named = os.environ.get("OLLAMA_MODELS", "").strip().strip('"')  # cmd's `set` keeps quotes, and Ollama drops them
-    for root in dict.fromkeys(filter(None, (_chosen_in_ollama_app(), named, "~/.ollama/models", *services))):
-        yield from ollama_models_in(Path(root).expanduser().absolute())
-
-
-def _chosen_in_ollama_app() -> str:
-    """The "Model location" in the settings of Ollama's app for Windows; empty if there is none."""
-    settings = Path(os.environ.get("LOCALAPPDATA", ""), "Ollama", "db.sqlite")
-    if not (settings.is_absolute() and os.path.isfile(settings)):  # noqa: PTH113 - the method of `Path` may raise
-        return ""
-    import sqlite3  # noqa: PLC0415 - some builds of Python for Linux lack it
-
-    address = f"file:{quote(str(settings))}?mode=ro"
-    with suppress(sqlite3.Error), closing(sqlite3.connect(address, timeout=0.1, uri=True)) as database:
-        for (folder,) in database.execute("SELECT models FROM settings LIMIT 1"):
-            return folder if isinstance(folder, str) else ""
-    return ""
-
-
-def ollama_models_in(root: Path) -> list[OllamaModel]:
-    """The models in one store."""
-    return [model for path in paths_like(root, "manifests/*/*/*/*") if (model := read_ollama_manifest(path))]
-
-
-def read_ollama_manifest(path: Path) -> OllamaModel | None:
-    """The model of a manifest in a store; None if the file is something else, or cannot be read."""
-    try:
-        if not path.is_file() or path.stat().st_size > _MAX_MANIFEST_BYTES:
-            return None
-        manifest = msgspec.json.decode(path.read_bytes().removeprefix(b"\xef\xbb\xbf"), type=_Manifest)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
-        return None
-    for place in (path, path.resolve()):
-        if len(place.parents) > 4 and place.parents[3].name == "manifests":
-            layers = tuple(
-                OllamaLayer(
-                    layer.media_type.removeprefix(_MEDIA_TYPE),
-                    place.parents[4] / "blobs" / f"sha256-{digest[1]}",
-                    layer.size,
-                )
-                for layer in manifest.layers
-                if (digest := _DIGEST.fullmatch(layer.digest))
-            )
-            name = "/".join(place.parts[-4:-1]).removeprefix("registry.ollama.ai/").removeprefix("library/")
-            return OllamaModel(place, f"{name}:{place.name}", layers)
-    return None

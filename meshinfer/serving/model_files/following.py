@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -26,8 +27,10 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import next_tick
 from meshinfer.models.deletion import delete_here, has_own_models, readable_manifest
 from meshinfer.models.manifest import FollowedSource, Manifest
-from meshinfer.models.pull_process import follow_in_process
+from meshinfer.models.pull_process import follow_in_process, pull_in_process
 from meshinfer.models.sources.followed import source_now
+from meshinfer.models.sources.ollama import lacks_recipe
+from meshinfer.models.sources.ollama_store import present_manifest, read_ollama_manifest
 from meshinfer.models.sources.other_stores import OLLAMA
 from meshinfer.models.store import ModelStore
 from meshinfer.models.versions import versions_in
@@ -64,6 +67,17 @@ def _has_arrived(checked: SourceChecked, announced_ms: int) -> bool:
     return announced_ms >= checked.pulled_at_ms if checked.pulled_at_ms else not announced_ms
 
 
+def _without_recipe(store: ModelStore) -> list[Manifest]:
+    """The stored models whose source in Ollama is unchanged, and has more than they have. Blocks."""
+    found: list[Manifest] = []
+    for held in store.manifests():
+        if held.source.startswith("ollama ") and not held.provenance.reason:
+            with suppress(MeshinferError, OSError, IndexError):  # the source is not there
+                if (path := present_manifest(Path(held.origin))) and (model := read_ollama_manifest(path)):
+                    found += [held] if lacks_recipe(model, held.info, store.path(held.info.card.model_id)) else []
+    return found
+
+
 class FollowedModels:
     """Updates this node's followed models. `announce` updates the models on its card."""
 
@@ -87,6 +101,7 @@ class FollowedModels:
     async def run(self) -> None:
         """Poll the sources and run the updates, until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._add_recipes)
             while True:
                 own = self._node.own_card()
                 for version in own.versions:
@@ -95,6 +110,23 @@ class FollowedModels:
                 with trio.move_on_at(next_tick(LOOK_SECONDS)):
                     async for change in self._to_update:
                         nursery.start_soon(self._update, *change)
+
+    async def _add_recipes(self) -> None:
+        """Take the models again that earlier releases took from Ollama without their templates. They serve meanwhile."""
+        if self._node.own_card().main_node_id:
+            return
+        root, extras = self._store.root, self._node.model_cards.mesh_extras
+        for held in await trio.to_thread.run_sync(_without_recipe, self._store, abandon_on_cancel=True):
+            model_id = held.info.card.model_id
+            log.info("adding Ollama's template and settings to %s", model_id)
+            try:
+                if held.provenance.follows:
+                    await follow_in_process(model_id, root, lambda _: None, extras())
+                else:
+                    await pull_in_process(model_id, root, lambda _: None, mesh_extras=extras())
+                await self._announce()
+            except (MeshinferError, OSError) as error:
+                log.warning("%s stays without Ollama's template until the next start: %s", model_id, error)
 
     async def wait_until_current(self, model_id: ModelId) -> bool:
         """Wait until the mesh's version of a model matches its source. Returns False at once if it follows none.

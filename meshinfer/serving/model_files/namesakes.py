@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import replace
 
 import trio
@@ -16,21 +15,25 @@ import trio
 from meshinfer.base.errors import FileInUse, MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.models.deletion import readable_manifest
 from meshinfer.models.lineage import PUBLIC, distinct_id
-from meshinfer.models.sources.local_files import blob_digest
-from meshinfer.models.sources.other_stores import ollama_namesakes
+from meshinfer.models.ollama_names import is_of_ollama
+from meshinfer.models.sources.ollama import is_same_model
+from meshinfer.models.sources.ollama_store import read_ollama_manifest
+from meshinfer.models.sources.other_stores import FoundModel, ollama_namesakes
 from meshinfer.models.store import ModelStore
 from meshinfer.models.versions import displaced_versions
 from meshinfer.serving.model_files.deletions import ModelDeletions
 from meshinfer.serving.service import Serving
 from meshinfer.topology.card import ModelVersion
+from meshinfer.wire.messages import ModelInfo
 from meshinfer.wire.model_records import OWN
 
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 OLLAMA_SECONDS = 10.0
-"""Interval for reading Ollama's manifests. For this long, a new model there may not have its name here yet."""
+"""Interval for reading Ollama's manifests. For this long, lists may be out of date. A request compares them itself."""
 
 
 class Namesakes:
@@ -44,7 +47,9 @@ class Namesakes:
         self._store, self._deletions, self._announce = store, deletions, announce
         self._failed: set[ModelVersion] = set()
         self._compared: tuple[set[ModelId], float] = set(), 0.0
-        """The ids that were looked up in Ollama last, and until when the result holds."""
+        """The ids that were looked up in Ollama last, and when."""
+        self._comparing = trio.Lock()
+        self._registry.compare_found = self._compare
 
     async def run(self) -> None:
         """Poll the mesh's models until cancelled. Further GPUs share their main node's store."""
@@ -57,8 +62,7 @@ class Namesakes:
                     if version not in self._failed:
                         log.warning("%s cannot be renamed yet: %s", version.model_id, error)
                     self._failed.add(version)
-            with suppress(MeshinferError, OSError):  # the last result stays
-                self._registry.found_namesakes = await self._in_ollama()
+            await self._compare(OLLAMA_SECONDS)
             await sleep_to_tick(LOOK_SECONDS)
 
     async def _rename(self, version: ModelVersion) -> None:
@@ -73,17 +77,33 @@ class Namesakes:
         own = (each for each in self._registry.records if (each.kind, each.model_id) == (OWN, old))
         await self._registry.put([replace(each, model_id=new) for each in own if each.label == version.lineage])
 
-    async def _in_ollama(self) -> dict[ModelId, ModelId]:
-        """The distinct ids of Ollama's models here whose weights differ from the mesh's, by the id that they share."""
+    async def _compare(self, max_age_seconds: float = 0.0) -> None:
+        """Note the distinct ids of Ollama's models here that differ from the mesh's, in weights, template or settings."""
+        oldest = trio.current_time() - max_age_seconds
         versions = (each for node in self._node.mesh.topology().nodes for each in node.versions)
         model_ids = {each.model_id for each in versions if each.lineage not in ("", PUBLIC)}
-        model_ids -= {each.model_id for each in self._node.own_card().models}
-        if model_ids == self._compared[0] and trio.current_time() < self._compared[1]:
-            return dict(self._registry.found_namesakes)
-        self._compared = model_ids, trio.current_time() + OLLAMA_SECONDS
-        found: dict[ModelId, ModelId] = {}
-        for model, weights in await trio.to_thread.run_sync(ollama_namesakes, model_ids) if model_ids else ():
-            files = (await self._node.model_cards.get(model.model_id)).files
-            if all(file.sha256 != blob_digest(weights) for file in files):
-                found[model.model_id] = model.distinct_id
-        return found
+        model_ids -= {each.model_id for each in self._node.own_card().versions if each.is_followed}
+        model_ids = set(filter(is_of_ollama, model_ids))
+        async with self._comparing:
+            if model_ids == self._compared[0] and (self._compared[1] > oldest or not model_ids):
+                return
+            started = trio.current_time()
+            found: dict[ModelId, ModelId] = {}
+            for model in await trio.to_thread.run_sync(self._not_taken, model_ids, abandon_on_cancel=True):
+                try:
+                    info = await self._node.model_cards.get(model.model_id)
+                    differs = await trio.to_thread.run_sync(_differs, model, info, abandon_on_cancel=True)
+                except (MeshinferError, OSError):  # the last result stays
+                    differs = model.model_id in self._registry.found_namesakes
+                if differs:
+                    found[model.model_id] = model.distinct_id
+            self._registry.found_namesakes, self._compared = found, (model_ids, started)
+
+    def _not_taken(self, model_ids: set[ModelId]) -> list[FoundModel]:
+        """Ollama's models with these ids, unless this node has stored them itself. A copy from a peer does not count."""
+        held = ((model, readable_manifest(self._store, model.model_id)) for model, _ in ollama_namesakes(model_ids))
+        return [model for model, manifest in held if manifest is None or manifest.source.startswith("peer ")]
+
+
+def _differs(found: FoundModel, info: ModelInfo) -> bool:
+    return (model := read_ollama_manifest(found.path)) is not None and not is_same_model(model, info)

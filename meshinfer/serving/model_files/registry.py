@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -48,6 +48,8 @@ class ModelRegistry:
         """The name in this node's latest request for each model. It is neither stored nor replicated."""
         self.found_namesakes: Mapping[ModelId, ModelId] = {}
         """See `versions.namesake_records`. It is neither stored nor replicated."""
+        self.compare_found: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Brings `found_namesakes` up to date."""
 
     @property
     def records(self) -> tuple[ModelRecord, ...]:

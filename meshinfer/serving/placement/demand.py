@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -35,7 +36,7 @@ from meshinfer.serving.placement.eviction import SETTLE_SECONDS
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import KEEP_LOADED, KeepLoaded, Place
+from meshinfer.wire.messages import KEEP_LOADED, STAYS_LOADED, KeepLoaded, Place
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class Demand:
         """For how long clients want idle instances to stay, in seconds, and when they said so."""
         self._retry_at: dict[ModelId, float] = {}
         this_node.transport.serve(KEEP_LOADED, self._on_keep_loaded)
+        this_node.transport.serve(STAYS_LOADED, self._on_stays_loaded)
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
         """Free the instances of a model when they have been idle for this long. Ignores nodes that do not answer."""
@@ -90,6 +92,22 @@ class Demand:
         if self._this_node.instance(request.instance_id):
             self._asked[request.instance_id] = request.seconds, trio.current_time()
         return b""
+
+    async def seconds_until_unload(self, instance: Instance) -> float:
+        """How long an instance stays without a further request. Raises if its first node does not reply."""
+        first_node = instance.placement.seats[0].node_id
+        if first_node == self._this_node.node_id:
+            return max(0.0, self._limit_seconds(instance) - max(0.0, self._idle_seconds(instance)))
+        request = encode(KeepLoaded(instance.instance_id, sys.float_info.max))
+        reply = decode(KeepLoaded, await self._this_node.mesh.call(first_node, STAYS_LOADED, request, CALL_SECONDS))
+        return reply.seconds if reply.seconds < sys.float_info.max else math.inf
+
+    async def _on_stays_loaded(self, _peer: NodeId, payload: bytes) -> bytes:
+        request = decode(KeepLoaded, payload)
+        instance = self._this_node.instance(request.instance_id)
+        if instance is None or instance.placement.seats[0].node_id != self._this_node.node_id:
+            return payload
+        return encode(KeepLoaded(request.instance_id, min(request.seconds, await self.seconds_until_unload(instance))))
 
     async def run(self) -> None:
         settings = self._this_node.settings
@@ -146,11 +164,15 @@ class Demand:
         return idle_seconds >= spare_seconds or (may_end and any(map(is_overcommitted, nodes)))
 
     def _keep_alive_seconds(self, instance: Instance, now: float) -> float:
-        cards = self._this_node.mesh.topology().by_id
-        of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
         asked, asked_at = self._asked.get(instance.instance_id, (math.inf, -math.inf))
         if asked and now < asked_at + SETTLE_SECONDS:  # the runner may not have reported that request yet
             return math.inf
+        return self._limit_seconds(instance)
+
+    def _limit_seconds(self, instance: Instance) -> float:
+        cards = self._this_node.mesh.topology().by_id
+        of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
+        asked, _ = self._asked.get(instance.instance_id, (math.inf, 0.0))
         keep_alive = min((limit for limit in of_nodes if limit), default=math.inf)
         return math.inf if instance.placement.model_id in self._this_node.pinned() else min(keep_alive, asked)
 

@@ -15,6 +15,7 @@ from typing import Any
 from meshinfer.text.deepseek_template import DEEPSEEK_TYPES
 
 _KEY = "tokenizer.chat_template"
+_OPENING = "{% set around = "
 _TUNED = re.compile(r"instruct|chat|(?<![a-z])it(?![a-z])", re.IGNORECASE)
 
 
@@ -34,7 +35,7 @@ class _Turns:
         forms = {"system": self.system, "user": self.user, "assistant": self.assistant}
         around = {role: form.split("{}") for role, form in forms.items() if form}
         return (
-            f"{{% set around = {json.dumps(around, ensure_ascii=False)} %}}"
+            f"{_OPENING}{json.dumps(around, ensure_ascii=False)} %}}"
             "{% for message in messages %}"
             "{% if message.role not in around %}{{ raise_exception('it has no role ' ~ message.role) }}{% endif %}"
             "{{ around[message.role] | join(message.content) }}"
@@ -90,6 +91,11 @@ def chat_templates(metadata: Mapping[str, Any]) -> tuple[str | list[dict[str, st
     return form.source(), (
         f"The GGUF file has no chat template, so conversations are written in the {form.name} format.",
     )
+
+
+def is_fallback(source: str) -> bool:
+    """Whether a stored chat template is a guess of `chat_templates`."""
+    return _OPENING in source
 
 
 def _fallback(metadata: Mapping[str, Any]) -> _Turns | None:

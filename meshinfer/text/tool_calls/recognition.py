@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.text.chat_template import ChatTemplate, Template
+from meshinfer.text.go_template.calls import learned_format
+from meshinfer.text.go_template.chat import GoChatTemplate
 from meshinfer.text.harmony import answers_in_channels
 from meshinfer.text.mlx_lm_files import TokenizerFacts, Vocabulary, call_parser_name
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
@@ -32,7 +34,9 @@ def recognised_format(template: Template | None, vocabulary: Vocabulary, parser:
         return HARMONY
     form = form or own_format(text) or COMMON_FORMAT
     calls = probe_calls(template, form) if template else []
-    return form if not calls or any(_is_parsed(form, *call) for call in calls) else None
+    if not calls or any(_is_parsed(form, *call) for call in calls):
+        return form
+    return learned_format(template) if isinstance(template, GoChatTemplate) else None
 
 
 def writes_unknown_calls(source: str, parser: str) -> bool:

@@ -256,6 +256,13 @@ def written_calls(template: Template) -> str:
     return _rendered(template, _PROBE)
 
 
+def shows_whole_turn(template: Template) -> bool:
+    """Whether the template shows calls, results, and after them still the tools."""
+    marked = {**PROBE_TOOL, "function": {**PROBE_TOOL["function"], "description": "probe_5"}}
+    prompt = _rendered(template, _PROBE, marked)
+    return all(f"probe_{number}" in prompt for number in range(1, 6))
+
+
 def probe_calls(template: Template, form: CallFormat) -> list[tuple[str, str, str]]:
     """Prompts with a call of `PROBE_TOOL`, each partitioned at its argument. Empty if the template writes no calls."""
     chat = _with_ids_of_kimi(_PROBE) if form.parser == "kimi_k2" else _PROBE

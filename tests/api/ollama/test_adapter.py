@@ -130,7 +130,7 @@ def test_generate_renders_a_conversation_unless_the_prompt_is_raw():
 @pytest.mark.parametrize(
     ("wrong", "param", "is_unsupported"),
     [
-        ({"options": {"mirostat": 2}}, "options.mirostat", True),
+        ({"options": {"top_a": 0.5}}, "options.top_a", True),
         ({"template": "{{ .Prompt }}"}, "template", True),
         ({"images": ["aGk="], "suffix": "x"}, "images", False),
         ({"options": {"temprature": 0}}, "options.temprature", True),

@@ -58,7 +58,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     forget_hub_settings(monkeypatch, tmp_path)
     use_home(monkeypatch, tmp_path / "user")
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr("meshinfer.models.sources.other_stores._SERVICE_ROOTS", ())
+    monkeypatch.setattr("meshinfer.models.sources.ollama_store._SERVICE_ROOTS", ())
     monkeypatch.setattr(engine_jobs, "derive_from_gguf", derive)
     monkeypatch.setattr(engine_jobs, "check_runs", lambda directory, watch: None)
     return tmp_path / "user"

@@ -1,0 +1,178 @@
+"""Chat templates for the families whose prompts Ollama writes in its own code, so that their files may have none. Pure.
+
+They write turns, reasoning, calls and results in the model's own format. Where that format introduces tools with prose,
+they show none, so `tool_calls.rendering` describes them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from string import Template
+
+_PREAMBLE = """{#- The system message describes tools that are not listed here. -#}
+{%- set last = namespace(question=-1, role='') -%}
+{%- for message in messages -%}
+  {%- if message.role == 'user' -%}{%- set last.question = loop.index0 -%}{%- endif -%}
+{%- endfor -%}
+"""
+_THINKS = "{%- set thinks = enable_thinking | default(true) -%}"
+
+_QWEN = Template(r"""
+{%- for message in messages -%}
+  {%- if message.role == 'tool' -%}
+    {{- '<|im_start|>user' if last.role != 'tool' -}}
+    {{- '\n<tool_response>\n' ~ message.content | $trim ~ '\n</tool_response>' -}}
+    {{- '<|im_end|>\n' if loop.last or loop.nextitem.role != 'tool' -}}
+  {%- else -%}
+    {{- '<|im_start|>' ~ message.role ~ '\n' -}}
+    $reasoning
+    {{- message.content | $trim -}}
+    {%- for call in message.tool_calls | default([]) -%}
+      $call
+    {%- endfor -%}
+    {{- '<|im_end|>\n' -}}
+  {%- endif -%}
+  {%- set last.role = message.role -%}
+{%- endfor -%}
+{%- if add_generation_prompt -%}{{- '<|im_start|>assistant\n' ~ ($opening) -}}{%- endif -%}
+""")
+_TAGGED_CALL = r"""{{- '\n' if not loop.first else '\n\n' if message.content -}}
+      {{- '<tool_call>\n<function=' ~ call.function.name ~ '>\n' -}}
+      {%- for key, value in call.function.arguments.items() -%}
+        {{- '<parameter=' ~ key ~ '>\n' ~ (value if value is string else value | tojson) ~ '\n</parameter>\n' -}}
+      {%- endfor -%}
+      {{- '</function>\n</tool_call>' -}}"""
+_JSON_CALL = r"""{{- '\n' if message.content or not loop.first -}}
+      {{- '<tool_call>\n' ~ {'name': call.function.name, 'arguments': call.function.arguments} | tojson -}}
+      {{- '\n</tool_call>' -}}"""
+_REASONING = Template(r"""{%- if message.role == 'assistant' and $when -%}
+      {{- '<think>\n' ~ message.reasoning_content | default('') | trim ~ '\n</think>\n\n' -}}
+    {%- endif -%}""")
+_SWITCHED = r"'<think>\n' if thinks else '<think>\n\n</think>\n\n'"
+_IN_THIS_TURN = "thinks and loop.index0 > last.question"
+
+_GLM = r"""[gMASK]<sop>
+{%- for message in messages -%}
+  {%- if message.role == 'tool' -%}
+    {{- '<|observation|>' if last.role != 'tool' -}}<tool_response>{{ message.content }}</tool_response>
+  {%- else -%}
+    <|{{ message.role }}|>
+    {%- if message.role == 'assistant' -%}
+      {{- '<think>' ~ message.reasoning_content if message.reasoning_content -}}</think>
+    {%- endif -%}
+    {{- message.content -}}
+    {%- for call in message.tool_calls | default([]) -%}
+      <tool_call>{{ call.function.name }}
+      {%- for key, value in call.function.arguments.items() -%}
+        <arg_key>{{ key }}</arg_key><arg_value>{{ value if value is string else value | tojson }}</arg_value>
+      {%- endfor -%}
+      </tool_call>
+    {%- endfor -%}
+  {%- endif -%}
+  {%- set last.role = message.role -%}
+{%- endfor -%}
+{%- if add_generation_prompt -%}<|assistant|>{{ '<think>' if thinks else '</think>' }}{%- endif -%}
+"""
+
+_GEMMA = Template(r"""
+{%- macro literal(value) -%}
+  {%- if value is string -%}<|"|>{{ value }}<|"|>
+  {%- elif value is mapping -%}
+    { {%- for key, each in value | dictsort(true) -%}{{ ',' if not loop.first }}{{ key }}:{{ literal(each) }}{%- endfor -%} }
+  {%- elif value is iterable -%}
+    [ {%- for each in value -%}{{ ',' if not loop.first }}{{ literal(each) }}{%- endfor -%} ]
+  {%- else -%}{{ value | tojson }}
+  {%- endif -%}
+{%- endmacro -%}
+{%- macro schema(node) -%}
+  { {%- for key in ('description', 'enum', 'items', 'nullable', 'properties', 'required', 'type') if node.get(key) -%}
+    {{- ',' if not loop.first }}{{ key }}:
+    {%- if key == 'properties' -%}
+      { {%- for name, each in node[key] | dictsort(true) -%}{{ ',' if not loop.first }}{{ name }}:{{ schema(each) }}{%- endfor -%} }
+    {%- else -%}
+      {{- schema(node[key]) if key == 'items' else literal(node[key] | upper if key == 'type' else node[key]) -}}
+    {%- endif -%}
+  {%- endfor -%} }
+{%- endmacro -%}
+{%- set has_system = messages and messages[0].role == 'system' -%}
+<bos>
+{%- if has_system or tools or thinks -%}
+  {{- '<|turn>system\n' ~ ('<|think|>\n' if thinks else '') ~ (messages[0].content | trim if has_system else '') -}}
+  {%- for tool in tools or [] -%}
+    <|tool>declaration:{{ tool.function.name }}{description:{{ literal(tool.function.description or '') }}
+    {{- ',parameters:' ~ schema(tool.function.parameters) if tool.function.parameters }}}<tool|>
+  {%- endfor -%}
+  {{- '<turn|>\n' -}}
+{%- endif -%}
+{%- for message in messages -%}
+  {%- if message.role == 'tool' -%}
+    <|tool_response>response:{{ message.name or 'unknown' }}{value:{{ literal(message.content) }}}<tool_response|>
+    {{- '<turn|>\n' if not loop.last and loop.nextitem.role not in ('tool', 'assistant') -}}
+  {%- elif message.role != 'system' or not loop.first -%}
+    {%- if message.role != 'assistant' or last.role != 'tool' -%}
+      {{- '<|turn>' ~ ('model' if message.role == 'assistant' else message.role) ~ '\n' -}}
+    {%- endif -%}
+    {%- if message.reasoning_content and loop.index0 > last.question -%}
+      {{- '<|channel>thought\n' ~ message.reasoning_content ~ '\n<channel|>' -}}
+    {%- endif -%}
+    {{- message.content | trim -}}
+    {%- for call in message.tool_calls | default([]) -%}
+      <|tool_call>call:{{ call.function.name }}{{ literal(call.function.arguments) }}<tool_call|>
+    {%- endfor -%}
+    {{- '<turn|>\n' if loop.last or loop.nextitem.role != 'tool' -}}
+  {%- endif -%}
+  {%- set last.role = message.role -%}
+{%- endfor -%}
+{%- if add_generation_prompt and last.role == 'tool' -%}{{- '<|channel>thought\n' if thinks -}}
+{%- elif add_generation_prompt -%}{{- '<|turn>model\n' ~ ('' if thinks else '$no_thought') -}}
+{%- endif -%}
+""")
+
+_HARMONY = r"""
+{{- '<|start|>system<|message|>Reasoning: ' ~ reasoning_effort | default('medium') -}}
+{{- '\n\n# Valid channels: analysis, commentary, final.<|end|>' -}}
+{%- for message in messages -%}
+  {%- if message.role == 'tool' -%}
+    <|start|>functions.{{ message.name }} to=assistant<|channel|>commentary<|message|>{{ message.content }}<|end|>
+  {%- elif message.role == 'assistant' -%}
+    {%- if message.thinking and loop.index0 > last.question -%}
+      <|start|>assistant<|channel|>analysis<|message|>{{ message.thinking }}<|end|>
+    {%- endif -%}
+    {%- if message.content or not message.tool_calls -%}
+      <|start|>assistant<|channel|>{{ 'commentary' if message.tool_calls else 'final' }}<|message|>{{ message.content }}<|end|>
+    {%- endif -%}
+    {%- for call in message.tool_calls | default([]) -%}
+      <|start|>assistant<|channel|>commentary to=functions.{{ call.function.name }} <|constrain|>json<|message|>
+      {{- call.function.arguments | tojson }}<|call|>
+    {%- endfor -%}
+  {%- else -%}
+    <|start|>{{ 'user' if message.role == 'user' else 'developer' }}<|message|>{{ message.content }}<|end|>
+  {%- endif -%}
+{%- endfor -%}
+{{- '<|start|>assistant' if add_generation_prompt -}}
+"""
+
+
+def _qwen(call: str, reasoning_when: str = "", trim: str = "string") -> str:
+    """`reasoning_when`: the condition for showing a message's reasoning. Empty if the model does not think."""
+    if not reasoning_when:
+        return _QWEN.substitute(call=call, reasoning="", opening="''", trim=trim)
+    reasoning = _REASONING.substitute(when=reasoning_when)
+    return _THINKS + _QWEN.substitute(call=call, reasoning=reasoning, opening=_SWITCHED, trim=trim)
+
+
+FAMILY_TEMPLATES: Mapping[str, str] = {
+    name: _PREAMBLE + source
+    for name, source in {
+        "Qwen3.5": _qwen(_TAGGED_CALL, _IN_THIS_TURN, "trim"),
+        "Qwen3.8": _qwen(_TAGGED_CALL, "true", "trim"),
+        "Qwen3-Coder": _qwen(_TAGGED_CALL),
+        "Qwen3-VL": _qwen(_JSON_CALL),
+        "Qwen3-VL-Thinking": _qwen(_JSON_CALL, f"{_IN_THIS_TURN} and message.reasoning_content"),
+        "GLM-4.7": _THINKS + _GLM,
+        "Gemma 4": _THINKS + _GEMMA.substitute(no_thought=r"<|channel>thought\n<channel|>"),
+        "Gemma 4 E": _THINKS + _GEMMA.substitute(no_thought=""),
+        "Harmony": _HARMONY,
+    }.items()
+}
+"""By the values of `modelfile.RENDERERS`."""

@@ -1,0 +1,1 @@
+"""The chat templates of Ollama, which are written in Go's template language."""

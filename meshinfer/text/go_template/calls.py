@@ -1,0 +1,42 @@
+"""Learns the format of tool calls from a Go template. Ollama accepts any text around JSON objects. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from os.path import commonprefix
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.chat_template import Template
+from meshinfer.text.tool_calls.formats import CallFormat, json_list
+from meshinfer.text.tool_calls.rendering import PROBE_TOOL
+
+_CALL = re.compile(r'\{\s*"(\w+)":\s*"probe_a",\s*"(\w+)":\s*\{"probe":"probe_1"\}\s*\}')
+
+
+def learned_format(template: Template) -> CallFormat | None:
+    """None if the template writes no JSON object with the name and the arguments."""
+    question = {"role": "user", "content": "probe"}
+    call = {"function": {"name": "probe_a", "arguments": {"probe": "probe_1"}}}
+    try:
+        said, called = (
+            template.render([question, {"role": "assistant", **answer}, question], tools=[PROBE_TOOL])
+            for answer in ({"content": "probe_0"}, {"tool_calls": [call]})
+        )
+    except BadInput:
+        return None
+    if not (found := _CALL.search(called)):
+        return None
+    head, _, tail = said.partition("probe_0")
+    before, after = called[: found.start()], called[found.end() :]
+    before = before.removeprefix(commonprefix([before, head])).lstrip()  # noqa: RUF071 - no paths
+    after = after.removesuffix(commonprefix([after[::-1], tail[::-1]])[::-1]).rstrip()  # noqa: RUF071
+    start, end = before.rstrip().removesuffix("[").rstrip(), after.strip().removeprefix("]").lstrip()
+    form = json_list(start, end, found[1], found[2])
+    if not start:
+        return replace(
+            form, parser="bare_json", start='{"', end="}", opening="", between="\n", closing="", is_first=True
+        )
+    if before.rstrip().endswith("["):
+        return replace(form, opening=before, closing=after)
+    return replace(form, opening=before, between="\n", closing=after)
