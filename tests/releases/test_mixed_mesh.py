@@ -18,7 +18,7 @@ from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_gr
 from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, RunningAnswer, ask
 
-LAST_RELEASE = "34e4f2caaddfa231c028296fe1e11a51589ea35b"
+LAST_RELEASE = "e8edff18d6cc75fa8ec5fda5917acdb1e154adfb"
 WITHOUT_ROSTER = "3ad14132e91730f4fa6f93c245f915c756131dba"
 """The last release that cannot follow a change of the mesh key."""
 ROOT = Path(__file__).parents[2]
