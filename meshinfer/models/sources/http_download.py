@@ -31,6 +31,9 @@ TRIES = 5
 server asks for."""
 MAX_PAUSE_SECONDS = 310.0
 """The longest pause that a server may ask for. The windows of the hub's rate limit have 300 s."""
+DENIED_SECONDS = 60.0, 600.0
+"""How long a CDN's 403 is retried, before and after the first bytes. Each request gets a newly signed address from the hub.
+Raising the first delays the error in a network that blocks the CDN."""
 MAX_RANGE_BYTES = 16 * GIB
 """Larger files are requested in ranges of this size. The hub returns 400 for a request for a whole file of 400 GB, and its
 limit has been as low as 50 GB."""
@@ -94,12 +97,14 @@ def download(
     """
     half.touch()
     failures, waited_seconds = 0, 0.0
+    size_at_start = half.stat().st_size
     while True:
         have = half.stat().st_size
         if size_bytes is not None and have >= size_bytes:
             break
         look(have)
         pause_seconds = backoff_seconds = 2.0 ** min(failures, TRIES - 1)
+        is_denied = False
         is_split = connections > 1 and (size_bytes or 0) > have + BLOCK_BYTES
         span = _range(have, have + BLOCK_BYTES if is_split else size_bytes, only_beginning or is_split)
         try:
@@ -121,7 +126,10 @@ def download(
                 _receive_blocks(client, url, half, size_bytes, connections, look)
             reason = "it closed the connection early"
         except httpx.HTTPStatusError as error:
-            if error.response.status_code not in BUSY and not (is_under_way() and _is_from_gateway(error.response)):
+            has_worked = have > size_at_start or is_under_way()
+            is_denied = _may_be_cdn(error.response, has_worked) and waited_seconds < DENIED_SECONDS[has_worked]
+            is_busy = error.response.status_code in BUSY or (is_under_way() and _is_from_gateway(error.response))
+            if not (is_busy or is_denied):
                 raise
             reason = busy_reason(error.response.status_code)
         except (httpx.TransportError, httpx.TooManyRedirects, PeerLost) as error:
@@ -135,7 +143,7 @@ def download(
         if failures >= TRIES:  # `Retry-After: 0` must not cause a busy loop
             pause_seconds = max(pause_seconds, backoff_seconds)
         waited_seconds += pause_seconds
-        is_outage = is_under_way() and waited_seconds <= OUTAGE_SECONDS
+        is_outage = is_denied or (is_under_way() and waited_seconds <= OUTAGE_SECONDS)
         if not is_outage and (failures >= TRIES or pause_seconds > MAX_PAUSE_SECONDS):
             wait = f"in {pause_seconds:.0f} s" if pause_seconds > 2.0**TRIES else "later"
             raise PeerLost(
@@ -228,9 +236,19 @@ def _is_page(response: httpx.Response) -> bool:
 
 
 def _is_from_gateway(response: httpx.Response) -> bool:
-    """Whether an error may be that of a router, a login page or a CDN. The hub explains its own refusals in headers."""
-    is_explained = "X-Error-Code" in response.headers or "X-Error-Message" in response.headers
-    return response.is_server_error or (_is_page(response) and not is_explained)
+    """Whether an error may be that of a router, a login page or a CDN."""
+    return response.is_server_error or (_is_page(response) and not _is_explained(response))
+
+
+def _may_be_cdn(response: httpx.Response, has_worked: bool) -> bool:
+    """Whether this may be a CDN's refusal of a signed address. A mirror passes that on without a redirect."""
+    is_passed_on = has_worked or "xml" in response.headers.get("Content-Type", "")
+    return response.status_code == 403 and not _is_explained(response) and (bool(response.history) or is_passed_on)
+
+
+def _is_explained(response: httpx.Response) -> bool:
+    """The hub explains its own refusals in headers."""
+    return "X-Error-Code" in response.headers or "X-Error-Message" in response.headers
 
 
 def _refuse_page(response: httpx.Response, name: str, least_bytes: int) -> None:

@@ -385,6 +385,38 @@ def test_the_answers_of_a_router_cost_no_bytes(
     assert ([span for *_, span in hub.served], reasons) == (["bytes=1000-"], {"", "waiting"})
 
 
+TO_CDN = Reply(302, {"Location": "?signature=1"})
+DENIED = Reply(403, {"Content-Type": "application/xml"}, b"<Error><Code>AccessDenied</Code></Error>")
+
+
+@pytest.mark.parametrize("replies", [[TO_CDN, DENIED], [TO_CDN, Reply(403)], [DENIED]], ids=["XML", "empty", "mirror"])
+def test_a_brief_403_of_the_cdn_ends_no_pull(
+    store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch, replies: list[Reply]
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.hub_repository._DOWNLOADS_AT_ONCE", 1)
+    monkeypatch.setattr(downloads, "pause", lambda *_: None)
+    hub.once, hub.files = True, replies * (downloads.TRIES + 1)
+    get(store)
+    assert not hub.files
+    store.verify(REPOSITORY, deep=True)
+
+
+@pytest.mark.parametrize(
+    ("have_bytes", "seconds"), [(0, downloads.DENIED_SECONDS[0]), (9, downloads.DENIED_SECONDS[1])]
+)
+def test_a_lasting_403_of_the_cdn_ends_the_download(
+    tmp_path: Path, hub: HubServer, monkeypatch: pytest.MonkeyPatch, have_bytes: int, seconds: float
+) -> None:
+    half, pauses = tmp_path / "half", list[float]()
+    half.write_bytes(bytes(have_bytes))
+    hub.once, hub.files = True, [TO_CDN, DENIED] * 100
+    monkeypatch.setattr(downloads, "pause", lambda each, _: pauses.append(each))
+    with downloads.open_client() as client, pytest.raises(httpx.HTTPStatusError, match="403"):
+        downloads.download_one(client, f"{hub.url}/{REPOSITORY}/resolve/main/model.safetensors", half, None, print)
+    assert sum(pauses[:-1]) < seconds <= sum(pauses)
+    assert half.stat().st_size == have_bytes
+
+
 def test_a_pull_waits_as_long_as_the_rate_limit_says(store: ModelStore, hub: HubServer) -> None:
     hub.once = True
     hub.lists = [Reply(429, {"RateLimit": '"api";r=0;t=0'})]
