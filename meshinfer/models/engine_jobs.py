@@ -15,6 +15,7 @@ import msgspec
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
+from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start
 from meshinfer.models.formats.filenames import TOKENIZER
 from meshinfer.models.formats.gguf import gguf_parts
 from meshinfer.models.progress import ProgressObserver
@@ -38,7 +39,11 @@ def engine_command(*arguments: str) -> list[str]:
 
 
 async def run_engine(arguments: Sequence[str], seconds: float) -> ChildOutput[bytes] | None:
-    """Run a job of the engine, as `async_processes.run_job`."""
+    """Run a job of the engine, as `async_processes.run_job`. It is repeated while it crashes at CUDA's start."""
+    for _ in range(START_TRIES - 1):
+        done = await run_job(engine_command(*arguments), seconds)
+        if done is None or not has_crashed_at_start(done):
+            return done
     return await run_job(engine_command(*arguments), seconds)
 
 

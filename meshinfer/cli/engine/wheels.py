@@ -27,7 +27,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, PeerLos
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import GIB
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.engine_crashes import job_error
+from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start, job_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -361,11 +361,13 @@ def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
     raise MeshinferError("; ".join(failures) or "it finds no GPU")
 
 
-def _job(environment: dict[str, str], *arguments: str) -> bytes:
+def _job(environment: dict[str, str], *arguments: str, tries: int = START_TRIES) -> bytes:
     try:
         done = run_tool(engine_command(*arguments), TRIAL_SECONDS, env=environment)
     except TimeoutError as error:
         raise MeshinferError(HANGS) from error
+    if tries > 1 and has_crashed_at_start(done):
+        return _job(environment, *arguments, tries=tries - 1)
     if done.returncode:
         raise job_error(done)
     return last_line(done.stdout.encode())

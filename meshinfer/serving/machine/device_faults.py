@@ -5,6 +5,7 @@
 | was on a GPU | that GPU is not used for a while |
 | was interrupted by macOS | it starts again on the same GPU, with smaller chunks |
 | was on a GPU with many good steps, or has lived through a suspend | it starts again on the same GPU |
+| crashed at CUDA's start | it starts again on the same GPU, unless that happens `START_TRIES` times in a row |
 | was on the CPU | the model is at fault, so the GPUs that failed with it are used again |
 | ran an illegal instruction in llama.cpp | that build is no longer used |
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from meshinfer.models.engine_crashes import is_interruption
+from meshinfer.models.engine_crashes import START_TRIES, is_interruption, is_start_crash
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
@@ -45,6 +46,8 @@ class DeviceBlame:
     _blamed: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """Devices by the digest of the model with which they failed."""
     _faulty_models: set[str] = field(default_factory=set[str])
+    _start_crashes: int = 0
+    """Since the last good step."""
 
     def judge(self, fault: RunnerFault, node: NodeCard) -> tuple[str | None, list[str]]:
         """The device to give up, if any, and those to use again."""
@@ -54,6 +57,11 @@ class DeviceBlame:
         if not fault.seat.offload.gpus if is_llama else node.is_cpu:
             self._faulty_models.add(model)
             return None, self._blamed.pop(model, [])
+        if is_start_crash(fault.what):
+            self._start_crashes = 1 if fault.steps else self._start_crashes + 1
+            if self._start_crashes < START_TRIES:
+                return None, []
+            self._start_crashes = 0
         if (
             fault.has_slept
             or fault.steps >= PROVEN_STEPS

@@ -1,7 +1,7 @@
 """Remembers which devices have computed a right result, and which have failed.
 
-A trial's verdict holds until the engine's build or a GPU driver changes; a ban after a fault in use expires. Each has its own
-file in the home, because the agents of several GPUs and commands write them at the same time.
+A trial's verdict holds until the engine's build or a GPU driver changes. A ban after a fault in use expires, and so does a
+crash at CUDA's start. Each has its own file in the home, because the agents of several GPUs and commands write them at the same time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import msgspec
 
 from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
-from meshinfer.models.engine_crashes import is_interruption, job_error
+from meshinfer.models.engine_crashes import is_interruption, is_start_crash, job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import write_atomically
@@ -102,7 +102,8 @@ class DeviceTrials:
         return [each for each in found if each and not self._has_ended(each)]
 
     def _has_ended(self, verdict: TrialVerdict) -> bool:
-        return 0 < verdict.expires_at <= self._now() or is_interruption(verdict.failure)
+        is_from_earlier_release = _may_pass(verdict.failure) and not verdict.expires_at
+        return 0 < verdict.expires_at <= self._now() or is_interruption(verdict.failure) or is_from_earlier_release
 
     def ban(self, device: TriedDevice, failure: str) -> TrialVerdict:
         """Record a fault in use. That of a CPU is an instruction that it lacks, so it does not expire."""
@@ -111,7 +112,10 @@ class DeviceTrials:
         return self.record(device, failure, 0.0 if device.device_id == CPU_DEVICE else self._now() + seconds)
 
     def record(self, device: TriedDevice, failure: str = "", expires_at: float = 0.0) -> TrialVerdict:
-        verdict = TrialVerdict(device, self._drivers, " ".join(failure.split())[:240], expires_at)
+        failure = " ".join(failure.split())[:240]
+        if _may_pass(failure) and not expires_at and device.device_id != CPU_DEVICE:
+            return self.ban(device, failure)
+        verdict = TrialVerdict(device, self._drivers, failure, expires_at)
         try:
             write_atomically(self._path(device), msgspec.json.encode(verdict))
             self._unsaved.pop(device, None)
@@ -137,6 +141,11 @@ class DeviceTrials:
             found = msgspec.json.decode(path.read_bytes(), type=TrialVerdict)
             return found if found.drivers == self._drivers else None
         return None
+
+
+def _may_pass(failure: str) -> bool:
+    """Earlier releases stored only ggml's last line, which is the same for all errors of CUDA."""
+    return is_start_crash(failure) or failure.endswith("CUDA error")
 
 
 async def run_trial(device_id: str) -> str:

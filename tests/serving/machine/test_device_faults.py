@@ -1,6 +1,7 @@
 """Which device gets the blame for a runner's fault, and which one MLX takes at the next start."""
 
 import os
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,11 @@ import trio
 from meshinfer.base.errors import EngineFault
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
-from meshinfer.models.engine_crashes import crash_error, unexpected_error
+from meshinfer.models import engine_jobs
+from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected_error
 from meshinfer.serving.machine import gpu_nodes
 from meshinfer.serving.machine.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
-from meshinfer.serving.machine.device_trials import BAN_SECONDS, DeviceTrials
+from meshinfer.serving.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
 from meshinfer.system import nvidia
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
@@ -95,6 +97,48 @@ def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_ba
         assert DeviceBlame().judge(fault(engine="mlx", what=error.what), MAC)[0] == (MLX_GPU if is_banned else None)
     DeviceTrials(tmp_path).record(gpu, text)  # as earlier releases did
     assert bool(DeviceTrials(tmp_path).failure(gpu)) == is_banned
+
+
+CUDA_START = [
+    "CUDA error: shared object initialization failed",
+    "  current device: 0, in function ggml_cuda_compute_forward at ggml-cuda.cu:2962",
+    "  err",
+    "ggml-cuda.cu:97: CUDA error",
+]
+
+
+def test_crashes_at_the_start_of_cuda_ban_a_gpu_only_if_no_start_works():
+    error, blame = crash_error(3, CUDA_START), DeviceBlame()
+    assert isinstance(error, EngineFault)
+    for steps in [0, 0, 5] * START_TRIES + [0] * (START_TRIES - 2):
+        assert blame.judge(fault(4, what=error.what, steps=steps), PC) == (None, [])
+    assert blame.judge(fault(4, what=error.what), PC) == ("CUDA0", [])
+
+
+async def test_a_trial_outlasts_crashes_at_the_start_of_cuda(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    for crash in range(3):
+        (tmp_path / str(crash)).write_text("\n".join(CUDA_START), encoding="utf-8")
+    program = (
+        "import pathlib, sys\n"
+        "for file in pathlib.Path(sys.argv[1]).iterdir():\n"
+        "    text = file.read_text(); file.unlink(); sys.exit(text)"
+    )
+    monkeypatch.setattr(engine_jobs, "engine_command", lambda *_: [sys.executable, "-c", program, str(tmp_path)])
+    assert await run_trial("CUDA0") == ""
+    assert not any(await trio.Path(tmp_path).iterdir())
+
+
+def test_a_trial_that_crashed_at_the_start_of_cuda_expires(tmp_path: Path):
+    now, gpu = 0.0, gpu_nodes.mlx_device(None)
+    trials = DeviceTrials(tmp_path, clock=lambda: now)
+    trials.record(gpu, CUDA_START[0])
+    assert trials.failure(gpu)
+    now = BAN_SECONDS[0]
+    assert trials.verdict(gpu) is None
+    trials.record(gpu, "FAILURE")
+    (file,) = tmp_path.glob("*/*.json")
+    file.write_bytes(file.read_bytes().replace(b"FAILURE", CUDA_START[-1].encode()))  # as earlier releases stored it
+    assert trials.verdict(gpu) is None
 
 
 async def test_the_node_of_a_further_gpu_returns_after_its_ban(
