@@ -136,6 +136,8 @@ class FakeFabric:
         """Chooses the tokens instead of the exact engine."""
         self.block_stores: dict[NodeId, BlockStore] = {}
         """Each node's prefix cache on disk. It outlives the node's agent."""
+        self.load_failure: Callable[[NodeId], RunnerFailed | str | None] = lambda _node: None
+        """Called at the end of each load. It may return the runner's error, or why the runner dies without one."""
         self._listeners: dict[int, FakeRunner] = {}
         self._stopped: dict[NodeId, trio.Event] = {}
         """Stopped nodes, each with the event that is set when it resumes."""
@@ -436,6 +438,11 @@ class FakeRunner:
         for tenth in range(10):
             self._say(Loading(tenth, 10, 1))
             thread.sleep(seconds / 10)
+        if failure := self._fabric.load_failure(self.node_id):
+            if isinstance(failure, RunnerFailed):
+                self._say(failure)
+            self.die(failure if isinstance(failure, str) else "ended")
+            return
         if load.placement.embedder:
             self._say(Loaded(1000, 1000, seconds))
             loop = EmbedderLoop(ExactEmbedder(self._embed), self._mailbox, self._counters, self._say)

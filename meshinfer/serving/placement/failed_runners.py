@@ -7,20 +7,26 @@
 
 Without the back-off, a runner that crashes at its first step would load its layers once a second for as long as clients
 ask. An error that a retry cannot fix (a damaged file, a full disk) needs none: each client gets it at once, and
-someone may repair the cause at any moment.
+someone may repair the cause at any moment. The node itself does not repeat such a load (`seats.failed_loads`).
+
+Without a request, a node does not get its seat again after such an error, or after two failed loads.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.serving.instances import Instance
 
-LASTING_ERRORS = frozenset({"corrupt_model", "bad_input", "no_room"})
+LASTING_ERRORS = frozenset({"corrupt_model", "bad_input", "missing_extra", "no_room"})
 """Error codes for which a retry on the same node is useless."""
 FAILURES_BEFORE_ELSEWHERE = 2
 """After this many failures the seat goes to another node, if one can take it."""
+MOST_FAILED_LOADS = 2
+"""After this many failures before a seat was ready, only a request has it loaded again."""
 REST_SECONDS = 0.5
 """The back-off is this times 2 to the power of the number of failures. A response in progress waits up to 8 s for a
 repair, so it survives the first two."""
@@ -45,6 +51,11 @@ class _Record:
     """When this node saw the last failure."""
     error: str = ""
     is_lasting: bool = False
+    failed_loads: int = 0
+    """Failures in a row before the seat was ready."""
+    ready_epoch: int = 0
+    tried_at: float = 0.0
+    """When the seat last failed or loaded. A large model may load for longer than `FORGOTTEN_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +86,16 @@ class FailedRunners:
             if record is not None and report.step_seconds and now >= record.at + SERVED_SECONDS:
                 del self._records[key]
                 record = None
-            if report.state == "failed" and (record is None or record.epoch != instance.epoch):
+            if record is not None and report.state == "loading":
+                record.tried_at = now
+            if record is not None and report.state == "ready":
+                record.is_lasting, record.failed_loads, record.ready_epoch = False, 0, instance.epoch
+            is_new = record is None or record.epoch != instance.epoch
+            if report.state == "failed" and is_new and not is_start_crash(report.error):
+                was_ready = record.ready_epoch == instance.epoch if record else report.progress == 1
                 record = self._records.setdefault(key, _Record())
-                record.count, record.epoch, record.at = record.count + 1, instance.epoch, now
+                record.count, record.epoch, record.at, record.tried_at = record.count + 1, instance.epoch, now, now
+                record.failed_loads += not was_ready
                 record.error, record.is_lasting = report.error, report.error_code in LASTING_ERRORS
         self._forget(now)
 
@@ -101,5 +119,13 @@ class FailedRunners:
                     found.append(BackOff(node, record.count, record.error, left))
         return tuple(sorted(found, key=lambda rest: (-rest.seconds, rest.node_id)))
 
+    def given_up(self, instance_id: InstanceId) -> tuple[BackOff, ...]:
+        """Nodes that get their seat again only for a request."""
+        return tuple(
+            BackOff(node, record.count, record.error, math.inf)
+            for (of, node), record in self._records.items()
+            if of == instance_id and (record.is_lasting or record.failed_loads >= MOST_FAILED_LOADS)
+        )
+
     def _forget(self, now: float) -> None:
-        self._records = {key: one for key, one in self._records.items() if now < one.at + FORGOTTEN_SECONDS}
+        self._records = {key: one for key, one in self._records.items() if now < one.tried_at + FORGOTTEN_SECONDS}

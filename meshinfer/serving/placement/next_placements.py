@@ -49,7 +49,7 @@ class NextPlacements:
         self._failures = FailedRunners()
 
     def remember_failures(self, instance: Instance) -> None:
-        """Record the failures that its seats report. Call this for every broken instance: reports last only seconds."""
+        """Record the failures that its seats report. Call this for every change of an instance: reports last only seconds."""
         self._failures.learn(instance, trio.current_time())
 
     async def best_first(
@@ -64,11 +64,13 @@ class NextPlacements:
         *,
         leaves_room: bool = False,
         undrafted: Sequence[Instance] = (),
+        is_requested: bool = True,
     ) -> Candidates:
         """Candidates, best first, with the refusals. `silent` nodes are left out, and doubtful ones if possible.
 
         The memory of `freed` instances counts as free, like that of `instance_id`. `previous` and `leaves_room` are as in
-        `Settling`. The automatic draft models of `undrafted` count as free too.
+        `Settling`. The automatic draft models of `undrafted` count as free too. Unless it `is_requested`, nodes whose
+        load would probably fail again are left out.
 
         Raises:
             NoRoom: the model only fits with nodes whose runner failed repeatedly and whose back-off has not ended.
@@ -79,7 +81,10 @@ class NextPlacements:
         troubled = self._failures.troubled(instance_id, now)
         # A request that names the placement itself ignores the back-off.
         backoffs = self._failures.rests(instance_id, now) if ask.placement is None else ()
-        topology = self._this_node.mesh.topology().without(silent)
+        given_up = () if is_requested else self._failures.given_up(instance_id)
+        if given_up[1:]:  # the model is at fault, and further nodes would fetch it in vain
+            raise _not_repeated(given_up[0])
+        topology = self._this_node.mesh.topology().without(silent | {each.node_id for each in given_up})
         for each in {instance_id, *freed}:
             topology = with_memory_of(topology, each)
         for other in undrafted:
@@ -110,6 +115,8 @@ class NextPlacements:
                 return [
                     replace(each, placement=replace(each.placement, needed_tokens=needed)) for each in plans
                 ], refusals
+        if given_up:
+            raise _not_repeated(given_up[0])
         if backoffs and not old_is_usable and (await self._candidates(ask, card, topology, old, previous))[0]:
             raise self._backed_off(backoffs)
         return [], refusals
@@ -214,6 +221,10 @@ class NextPlacements:
         )
         self._this_node.mesh.want_links(hop for each in preview.plans for hop in node_hops(each.placement))
         return preview
+
+
+def _not_repeated(failure: BackOff) -> NoRoom:
+    return NoRoom(f"it fails to load ({failure.error})", do="it is not tried again without a request")
 
 
 def _is_held(seat: Seat, report: SeatReport | None, instance_id: InstanceId, among: Topology) -> bool:

@@ -159,10 +159,11 @@ class PlannerClient:
             self._check_not_deleted(instance)
             current = usable()
             if current is None:
-                raise NotReady(_failure_of(best() or instance))
+                instance = best() or instance
+                raise NotReady(_failure_of(instance), instance.epoch)
             instance = current
         if instance.state == "broken":
-            raise NotReady(_failure_of(instance))
+            raise NotReady(_failure_of(instance), instance.epoch)
         return instance
 
     async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:

@@ -281,7 +281,7 @@ class PlannerService:
             elif not is_needless:
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
                 ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
-                await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)
+                await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old, is_requested=False)
 
     async def go_back(self, repair: Instance, before: Placement) -> None:
         """Abandon a repair for the placement that it replaced. Raises as `repair` does."""
@@ -441,10 +441,17 @@ class PlannerService:
             first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True, ask=ask
         )
 
-    async def _plan_and_place(self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None) -> Placed:
+    async def _plan_and_place(
+        self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None, *, is_requested: bool = True
+    ) -> Placed:
         card = await self._card_for(ask, old)
         # Responses wait for a repair, so it moves no layer for room.
-        best_first = partial(self._candidates.best_first, previous=self._previous(ask, old), leaves_room=old is None)
+        best_first = partial(
+            self._candidates.best_first,
+            previous=self._previous(ask, old),
+            leaves_room=old is None,
+            is_requested=is_requested,
+        )
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             found = await best_first(ask, card, instance_id, old, silent)

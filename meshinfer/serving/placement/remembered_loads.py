@@ -7,8 +7,8 @@
     `meshinfer unload`, on any node     is deleted
 
 From the start, pinned models are *wanted*, then the remembered ones, the latest first. A wanted model without an instance is
-placed when the mesh has changed since the last attempt: its nodes may start in any order. An evicted one is no longer
-wanted.
+placed when the mesh has changed since the last attempt: its nodes may start in any order. After loads that have failed,
+only other nodes or other files count as a change. An evicted model is no longer wanted.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from meshinfer.models.catalogue import in_held_form
 from meshinfer.models.forms import stored_in
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.failed_runners import MOST_FAILED_LOADS
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
 from meshinfer.wire.messages import Deletion, Place
@@ -113,6 +114,8 @@ class RememberedLoads:
         watch = self._this_node.mesh.changes()
         missing_since: dict[ModelId, float] = {}
         tried_with: dict[ModelId, Hashable] = {}
+        failed_with: dict[ModelId, list[Hashable]] = {}
+        """The nodes and files of each placement since the model was last ready."""
         while True:
             if not self._wanted:
                 self._changed = trio.Event()
@@ -126,12 +129,17 @@ class RememberedLoads:
             for model_id in self._wanted:
                 if any(each.state == "ready" for each in self._this_node.instances_of(model_id)):
                     tried_with.pop(model_id, None)
+                    failed_with.pop(model_id, None)
             for model_id, since in missing_since.items():
                 if now < since + MISSING_SECONDS:
                     due_at = min(due_at, since + MISSING_SECONDS)
+                elif failed_with.get(model_id, []).count(files := self._files_state(model_id)) >= MOST_FAILED_LOADS:
+                    continue
                 elif tried_with.get(model_id) != (state := self._mesh_state(model_id)):
                     if await self._restore(model_id, load):
                         tried_with[model_id] = state
+                    if self._this_node.instances_of(model_id):
+                        failed_with.setdefault(model_id, []).append(files)
                     missing_since[model_id] = due_at = trio.current_time()
                     break  # the view has changed meanwhile
             with trio.move_on_at(due_at):
@@ -151,6 +159,13 @@ class RememberedLoads:
             level = logging.WARNING if model_id in self.pinned() else logging.INFO
             log.log(level, "%s cannot be loaded yet: %s", model_id, error)
         return True
+
+    def _files_state(self, model_id: ModelId) -> Hashable:
+        """The mesh state that determines whether the model can be loaded."""
+        return frozenset(
+            (card.node_id, card.engines, *(each for each in card.versions if each.model_id == model_id))
+            for card in self._this_node.mesh.topology().nodes
+        )
 
     def _mesh_state(self, model_id: ModelId) -> Hashable:
         """The mesh state that determines whether the model can be placed."""

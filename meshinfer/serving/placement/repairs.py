@@ -8,12 +8,14 @@ its next placement, and `planner_service` leases and commits it. `waiting` says 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from functools import partial
 
 import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
@@ -28,6 +30,9 @@ log = logging.getLogger(__name__)
 
 REPAIR_SECONDS = 10.0
 """Minimum interval between repairs of one instance without a request, while the same nodes are lost."""
+MOST_FAILED_REPAIRS = 3
+"""Repairs in a row after which a seat failed before the instance was ready. Then only a request has it placed again. This limit
+needs no report of the failure, which a busy node can miss."""
 REPAIRS_AT_ONCE = 8
 """Maximum parallel repairs of different instances: each may wait 3 s for every silent node, one after the other."""
 
@@ -41,6 +46,7 @@ class Repairs:
         self._limiter = trio.CapacityLimiter(REPAIRS_AT_ONCE)
         self._repairing: set[InstanceId] = set()
         """Instances that have a repair task."""
+        self._failed_repairs = Counter[InstanceId]()
 
     async def run(self) -> None:
         """Repair broken instances of the models for which this node is the elected planner, until cancelled."""
@@ -50,9 +56,13 @@ class Repairs:
             while True:
                 now = trio.current_time()
                 not_before = {key: at for key, at in not_before.items() if at > now}
-                for instance in self._this_node.instances():
-                    if instance.state == "broken":  # on every node, since any may be elected next
-                        self._planner.remember_failures(instance)
+                instances = self._this_node.instances()
+                for key in self._failed_repairs.keys() - {
+                    each.instance_id for each in instances if each.state != "ready"
+                }:
+                    del self._failed_repairs[key]
+                for instance in instances:
+                    self._planner.remember_failures(instance)  # on every node, since any may be elected next
                     lost = frozenset(instance.placement.node_ids - self._this_node.mesh.topology().by_id.keys())
                     if self._has_missed_deletion(instance):
                         _, is_automatic = self._planner.missed_deletions.pop(instance.instance_id)
@@ -99,7 +109,14 @@ class Repairs:
             instance.state == "broken"
             and self._this_node.node_id in possible_planners(self._this_node, instance.placement.model_id)
             and not self._this_node.is_outdated(instance)
+            and not (self._has_failed(instance) and self._failed_repairs[instance.instance_id] >= MOST_FAILED_REPAIRS)
         )
+
+    def _has_failed(self, instance: Instance) -> bool:
+        """Whether a seat has ended by itself, while all nodes are there."""
+        has_ended = any(each is None or each.state == "failed" for each in instance.reports)
+        are_there = within_reach(self._this_node).issuperset(instance.placement.node_ids)
+        return has_ended and are_there and not is_start_crash(instance.error)
 
     async def _repair(self, instance: Instance) -> None:
         model_id, waits = instance.placement.model_id, self._planner.node_waits
@@ -107,7 +124,9 @@ class Repairs:
             async with self._limiter, waits.explaining(model_id):
                 if await is_elected(self._this_node, model_id, instance.placement.draft):
                     await waits.check_repair_is_due(model_id)
+                    has_failed = self._has_failed(instance)
                     await self._planner.repair(instance)
+                    self._failed_repairs[instance.instance_id] += has_failed
         except NodeAway as error:
             log.debug("no repair yet: %s", error)  # a warning would stay in `doctor` after the gap
         except MeshinferError as error:

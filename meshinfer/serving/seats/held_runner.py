@@ -9,6 +9,7 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.serving.seats.failed_loads import LoadAttempt
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.topology.placement import Placement, Seat
@@ -80,6 +81,8 @@ class HeldRunner:
     """The machine's total time in suspend when the runner started."""
     is_settled: bool = False
     """Its fault was reported, or it is being stopped. A crash then says nothing new about its device."""
+    attempt: LoadAttempt | None = None
+    """Its load, until its seat is ready for the first time."""
 
     @property
     def seat(self) -> Seat:

@@ -184,8 +184,7 @@ class HeldSeat:
         if isinstance(message, Heartbeat) and self.runner.watch.is_stuck():  # also if cut: no repair could use it
             return SeatVerdict("kill", f"its runner has been in one step for {message.busy_seconds:.0f} s")
         if isinstance(message, RunnerFailed):
-            what = f"{message.what}{f'; expected {message.expected}' if message.expected else ''}"
-            return SeatVerdict("fail", f"{what}. {message.do}" if message.do else what, message.code)
+            return SeatVerdict("fail", failure_text(message), message.code)
         is_relevant = self.state != "cut" or isinstance(message, Loading | Loaded)
         if not is_relevant or is_of_another_epoch(message, self.key):
             return None
@@ -385,6 +384,12 @@ class HeldSeat:
             cached_tokens=self.usage.cached_tokens,
             seconds_left=self.runner.seconds_left,
         )
+
+
+def failure_text(message: RunnerFailed) -> str:
+    """The error of a seat whose runner has reported this."""
+    what = f"{message.what}{f'; expected {message.expected}' if message.expected else ''}"
+    return f"{what}. {message.do}" if message.do else what
 
 
 def is_of_another_epoch(message: RunnerMessage, key: SeatKey) -> bool:

@@ -21,15 +21,16 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory
+from meshinfer.base.errors import ERRORS_BY_CODE, EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
+from meshinfer.serving.seats.failed_loads import FailedLoads, LoadAttempt, files_state
 from meshinfer.serving.seats.held_runner import HeldRunner
-from meshinfer.serving.seats.held_seat import SeatKey, is_of_another_epoch
+from meshinfer.serving.seats.held_seat import SeatKey, failure_text, is_of_another_epoch
 from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.load_progress import LoadStep
 from meshinfer.serving.seats.probe_gate import ProbeGate
@@ -43,7 +44,7 @@ from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import Placement, Seat
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -132,6 +133,7 @@ class SeatRunners:
         """Runners wait for this after `hold_starts`."""
         self.may_start.set()
         self._history = DeviceHistory()
+        self._failed_loads = FailedLoads()
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -221,6 +223,7 @@ class SeatRunners:
         path: Path | None = None
         draft_path: Path | None = None
         card: ModelCard | None = None
+        attempt: LoadAttempt | None = None
         try:
             with starting.scope:
                 path = await self._nursery.start(self._fetch, files)
@@ -230,6 +233,7 @@ class SeatRunners:
                 )
                 engine = placement.engine_of(placement.seats[key.seat_index])
                 await self.may_start.wait()
+                attempt = await self._new_attempt(key, placement, [path, *filter(None, [draft_path])])
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
         except (MeshinferError, OSError) as error:
             code = error.code if isinstance(error, MeshinferError) else ""
@@ -249,7 +253,19 @@ class SeatRunners:
         held = files.held = self._held[key] = HeldRunner(
             key, placement, runner, card=card, slept_seconds=self._history.slept_seconds(trio.current_time())
         )
+        held.attempt = attempt
         return held, load_order(self._this_node, held, path, draft_path)
+
+    async def _new_attempt(self, key: SeatKey, placement: Placement, directories: list[Path]) -> LoadAttempt:
+        """Raises the error of an earlier load, if this one would repeat it."""
+        seat = placement.seats[key.seat_index]
+        read = partial(files_state, directories, with_llama=placement.engine_of(seat) == LLAMA_ENGINE)
+        files = await self._this_node.in_thread(read)
+        attempt = LoadAttempt(placement, seat, (files, self._this_node.own_card().accelerator))
+        if known := self._failed_loads.known_failure(attempt, trio.current_time()):
+            log.info("seat %s: its load is not repeated: %s", key, known.error)
+            raise ERRORS_BY_CODE[known.code](known.error)
+        return attempt
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
         """Have the runner load the seat, and pass on its messages until it ends."""
@@ -376,7 +392,11 @@ class SeatRunners:
             return
         if isinstance(message, Loaded):
             held.loads, held.weight_bytes, held.block_format = False, message.active_bytes, message.block_format
+            if not ROLES[held.key.first_role].has_channels:  # it may compute for hours before an epoch takes it over
+                held.attempt = None
             log.info("seat %s: its layers are loaded, in %.2f s", held.key, message.seconds)
+        if isinstance(message, RunnerFailed) and held.attempt and not held.is_settled:
+            self._failed_loads.record(held.attempt, message.code, failure_text(message), trio.current_time())
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
             # Before the seat fails: its repair must be planned with the lower figure.
             self._lower_offer(held, message.peak_engine_bytes)
@@ -387,7 +407,7 @@ class SeatRunners:
         if is_of_another_epoch(message, held.key):
             log.debug("seat %s: ignored %r, which is about another epoch", held.key, message)
         elif isinstance(message, Linked):
-            held.block_format = message.block_format
+            held.block_format, held.attempt = message.block_format, None
             log.info("seat %s: its channels are open", held.key)
             for channel in dialled_by(held.placement, held.key.seat_index):
                 self._this_node.blocked_paths.opened(held.placement.seats[channel.target].node_id)

@@ -10,6 +10,7 @@ Nothing else retries for a request: planners and runners reply once, and the cla
     a busy model has the memory           waits for it                waits for it
     the queue of the instance is full     fails                       waits for a slot
     the instance did not become ready     has it placed again; the third time, the reason for that counts
+    an engine refused the model           the same, but the second time
     a node, runner or channel was lost    continues in the next epoch, or on another instance
     another instance has a free slot      moves there
     anything else                         fails
@@ -24,7 +25,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
-from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
+from meshinfer.models.engine_crashes import START_TRIES, is_start_crash
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, NodeAway
 from meshinfer.serving.instances import Instance
@@ -73,6 +75,8 @@ class TokenLog:
 PLACING_TRIES = 3
 """If this many instances in a row do not become ready, the reason of the last one counts. The second may use another node,
 whose files are not damaged. Raising it delays errors that all nodes have."""
+GOSSIP_SECONDS = 3.0
+"""For this long a planner may not have heard of a failure, and returns the broken epoch again. That counts as no try."""
 NO_ROOM_SECONDS = 8.0
 """How long a response in progress waits for free memory, with keep-alives to its client, if no node is away. A new
 request fails at once."""
@@ -131,7 +135,9 @@ class Retries:
         """The response has filled its pool, and continues when that has grown."""
         self.failures = 0
         """Attempts in a row that were interrupted without a token."""
-        self._unready = 0
+        self._unready = self._refusals = self._start_crashes = 0
+        self._broken = 0, -math.inf
+        """The last epoch that did not become ready, and when."""
         self._failing_since = 0.0
         self._no_room_since = math.inf
         self._done_before = 0
@@ -147,8 +153,15 @@ class Retries:
         waiting_at, self._waiting_at = self._waiting_at, math.inf
         self._first_failure_at = min(self._first_failure_at, now)
         if isinstance(error, NotReady):
+            if error.epoch and error.epoch == self._broken[0] and now < self._broken[1] + GOSSIP_SECONDS:
+                return Pause("repairing", RETRY_SECONDS)
+            self._broken = error.epoch, now
+            if is_start_crash(error.what) and self._start_crashes < START_TRIES:
+                self._start_crashes += 1
+                return None
             self._unready += 1
-            if self._unready < PLACING_TRIES:
+            self._refusals += error.epoch > 0 and isinstance(error.reason, CorruptModel | BadInput)
+            if self._unready < PLACING_TRIES and self._refusals < 2:
                 return None
             error = error.reason
         match error:

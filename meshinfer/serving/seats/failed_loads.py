@@ -1,0 +1,107 @@
+"""Remembers the loads that have failed on this node, so that none is repeated in vain.
+
+A seat whose load would fail again gets the earlier error at once, and no runner. That holds whoever asks for it: a request, a
+repair, a standby or a planner of an earlier release. Only this node sees every failure, and whether its files have changed.
+
+    the load ended with                            it is tried again
+    ─────────────────────────────────────────────  ───────────────────────────────────────────────────────────
+    the engine's refusal of the model              when the files, the engine's build or the devices change
+    the same crash or internal error twice         the same, or after `CRASH_SECONDS`
+    a lack of memory, a kill, a time limit         always
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import deque
+from collections.abc import Hashable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from meshinfer.base.errors import BadInput, CorruptModel, EngineFault, MeshinferError
+from meshinfer.models.engine_crashes import is_interruption, is_start_crash
+from meshinfer.models.formats.filenames import FORMATS_USED
+from meshinfer.serving.machine.devices import installed_build
+from meshinfer.topology.placement import Placement, Seat
+
+CRASH_SECONDS = 600.0
+"""Raising it keeps a model unavailable after a cause outside its files is gone."""
+MOST_REMEMBERED = 64
+_REFUSALS = (CorruptModel.code, BadInput.code)
+_CRASHES = (EngineFault.code, MeshinferError.code)
+_SYSTEM_ERROR = re.compile(r"Errno|WinError|read error|Input/output|failed to open|mmap")
+"""Engines report a disk that does not respond like a damaged file."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadAttempt:
+    """What decides whether a load fails."""
+
+    placement: Placement
+    seat: Seat
+    machine: Hashable
+    """The state of the files and of the device."""
+
+    @property
+    def setup(self) -> Hashable:
+        run, seat = self.placement.as_run, self.seat
+        devices = run.engine_of(seat), [gpu.device_id for gpu in seat.offload.gpus], seat.rank, seat.ranks
+        return str(
+            (run.model_digest, run.kv_format, run.channel, run.draft, run.mtp, run.vision, devices)
+        ), self.machine
+
+    def repeats(self, failed: LoadAttempt, code: str) -> bool:
+        """Whether it must fail like that one. A damaged layer fails every seat that has it."""
+        if self.setup != failed.setup:
+            return False
+        if code == CorruptModel.code:
+            return self.seat.start <= failed.seat.start and failed.seat.end <= self.seat.end
+        return self.seat == failed.seat and self.placement.pool_tokens >= failed.placement.pool_tokens
+
+
+@dataclass(frozen=True, slots=True)
+class FailedLoad:
+    """A load with its error."""
+
+    attempt: LoadAttempt
+    code: str
+    error: str
+    expires_at: float
+    is_certain: bool
+
+
+class FailedLoads:
+    """The failed loads of one run of an agent. Pure."""
+
+    def __init__(self) -> None:
+        self._failures = deque[FailedLoad](maxlen=MOST_REMEMBERED)
+
+    def record(self, attempt: LoadAttempt, code: str, error: str, now: float) -> None:
+        """Call this when a runner fails before its seat was ready."""
+        if code in _REFUSALS and not _SYSTEM_ERROR.search(error):
+            self._failures.append(FailedLoad(attempt, code, error, math.inf, is_certain=True))
+        elif code in (*_REFUSALS, *_CRASHES) and not (is_interruption(error) or is_start_crash(error)):
+            crash = FailedLoad(attempt, code, error, now + CRASH_SECONDS, is_certain=False)
+            is_second = any(each.error == error for each in self._like(attempt, now))
+            self._failures.append(replace(crash, is_certain=is_second))
+
+    def known_failure(self, attempt: LoadAttempt, now: float) -> FailedLoad | None:
+        """The failure that this load would repeat."""
+        return next((each for each in self._like(attempt, now) if each.is_certain), None)
+
+    def _like(self, attempt: LoadAttempt, now: float) -> list[FailedLoad]:
+        return [each for each in self._failures if now < each.expires_at and attempt.repeats(each.attempt, each.code)]
+
+
+def files_state(directories: Iterable[Path], *, with_llama: bool) -> Hashable:
+    """Changes when a file in these directories does, and `with_llama` also with llama.cpp's build. Blocks."""
+    found: set[tuple[Path, int, int, int]] = set()
+    for directory in directories:
+        with suppress(OSError):
+            for path in directory.iterdir():
+                if path.name != FORMATS_USED and path.is_file():
+                    status = path.stat()
+                    found.add((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    return hash((frozenset(found), installed_build() if with_llama else ""))
