@@ -152,7 +152,8 @@ def model_id_of(name: str, held: Collection[str] = ()) -> ModelId:
     try:
         return parse_model_name(name, held)
     except BadInput as error:
-        raise UnknownModel(error.what, expected=error.expected, do="GET /v1/models lists all models") from None
+        do = "GET /v1/models lists all models, as does `meshinfer list`"
+        raise UnknownModel(error.what, expected=error.expected, do=do) from None
 
 
 def also_accepting(

@@ -93,8 +93,20 @@ def error_response(path: str, error: MeshinferError, status: int | None = None) 
     return Response(to_json(error_body(path, error)), status or status_of(error), headers_of(error), JSON)
 
 
+_OLLAMA_ONLY = {
+    "blobs": ("takes no uploads of files", "run `meshinfer create NAME -f Modelfile` on the laptop that has them"),
+    **dict.fromkeys(
+        ("push", "me", "signout", "user"),
+        ("has no account at ollama.com", "unset OLLAMA_HOST for that; `meshinfer invite` shares models with a laptop"),
+    ),
+}
+"""Cause and remedy for the routes below `/api` that the command `ollama` calls, and that are not served."""
+
+
 def not_found(request: Request, error: HTTPException) -> NotFound:
     """The error for a path without a route."""
+    if refusal := _OLLAMA_ONLY.get(request.url.path.removeprefix("/api/").partition("/")[0]):
+        return NotFound(f"this is meshinfer, which {refusal[0]}", do=refusal[1])
     routes = [route for route in request.app.routes if isinstance(route, Route)]
     known = [f"{method} {route.path}" for route in routes for method in _methods([route]) if method != "HEAD"]
     base = str(request.base_url)[:256].rstrip("/")

@@ -77,7 +77,7 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
         return card, dict(uses)
     other, its_uses = llama.describe(directory, model_id, card.digest)
     both = {key: _joined(uses.get(key, TensorUse(UNUSED)), use) for key, use in its_uses.items()}
-    return replace(card, engines=(*card.engines, *other.engines), vision=other.vision), both
+    return replace(card, engines=(*card.engines, *other.engines), vision=other.vision, file_type=other.file_type), both
 
 
 def _joined(of_mlx: TensorUse, of_llama: TensorUse) -> TensorUse:

@@ -39,11 +39,15 @@ from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024
 _USE_COMMAND = "run `meshinfer create NAME -f Modelfile` on the laptop that has the files"
+_IN_OLLAMA = "create the model in Ollama itself, where meshinfer finds it; `meshinfer create` leaves that line out"
 _REFUSED: Mapping[str, str] = {
     **dict.fromkeys(("files", "path"), _USE_COMMAND),
     "adapters": "run `meshinfer pull ADAPTER --base MODEL --as NAME`, and create the model from NAME",
-    **dict.fromkeys(("quantize", "quantization"), "create the model from a quantised one, such as owner/name:Q4_K_M"),
-    **dict.fromkeys(("renderer", "parser", "remote_host"), "leave it out"),
+    **dict.fromkeys(
+        ("quantize", "quantization"), "run `meshinfer pull owner/name:Q4_K_M`, and create the model from that"
+    ),
+    **dict.fromkeys(("renderer", "parser"), _IN_OLLAMA),
+    "remote_host": "choose a model of `meshinfer models list`",
 }
 """Fields of Ollama that would make another model, with the remedy."""
 
@@ -136,7 +140,7 @@ class OwnModelsApi(Endpoints):
             own, _ = await trio.to_thread.run_sync(chat_templates, await self._backend.text_directory(model_id))
             if template.strip() != own.strip():
                 what = "'template' is not supported: each model has its own"
-                raise UnsupportedParameter("template", what, do="leave it out")
+                raise UnsupportedParameter("template", what, do=_IN_OLLAMA)
 
     async def _define(self, name: str, model_id: ModelId, settings: ModelSettings) -> None:
         names = names_in(self._backend)

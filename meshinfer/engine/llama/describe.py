@@ -192,6 +192,7 @@ def _card(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
         revision=CARD_REVISION,
         extra=LLAMA,
         engines=(engine,),
+        file_type=kind if type(kind := header.metadata.get("general.file_type")) is int and 0 <= kind < 2**16 else -1,
     )
 
 

@@ -11,7 +11,8 @@ from meshinfer.text.chat_template import Template
 from meshinfer.text.tool_calls.formats import CallFormat, json_list
 from meshinfer.text.tool_calls.rendering import PROBE_TOOL
 
-_CALL = re.compile(r'\{\s*"(\w+)":\s*"probe_a",\s*"(\w+)":\s*\{"probe":"probe_1"\}\s*\}')
+_CALL = re.compile(r'\{\s*"(\w+)":\s*"probe_a",\s*"(\w+)":\s*\{"probe":"probe_1"\}(?:\s*\})?')
+"""The template of Phi-4-mini forgets the last brace."""
 
 
 def learned_format(template: Template) -> CallFormat | None:
