@@ -88,7 +88,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
 
 
 FORMS: Mapping[str, tuple[ModelForm, ModelForm]] = {row["alias"]: _forms_in(row) for row in _LISTED if "gguf" in row}
-"""The MLX form and the GGUF form, by alias. The two tiny models have only one form."""
+"""The MLX form and the GGUF form, by alias. Models with only one form are not among them."""
 
 
 def _spellings(model_id: str) -> list[str]:
@@ -297,6 +297,8 @@ def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
         return next((each for each in (known.model_id, ollama_id(text)) if each and each in held), known.model_id)
     if known := _BY_NAME.get(text.casefold()):
         return known.model_id
+    if (known := _BY_NAME.get(text.casefold().removesuffix(f":{GGUF_FORM}"))) and split_tag(known.model_id)[1]:
+        return known.model_id  # its only form
     if found := held_as(text, held):
         return found
     tagged = models_named(text, (known.model_id for known in KNOWN)) if ":" in text else []

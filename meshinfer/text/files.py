@@ -15,6 +15,7 @@ from typing import Any
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.units import MIB, format_bytes
+from meshinfer.models.formats.filenames import COMPATIBLE
 
 MAX_FILE_BYTES = 256 * MIB
 """The largest published tokenizer.json has 34 MB (256,000 tokens and their merges)."""
@@ -87,6 +88,9 @@ def template_sources(directory: Path, tokenizer_config: Mapping[str, Any]) -> Te
     own_file = read_text(directory / "chat_template.jinja")
     if own_file:
         found = {"default": own_file}
+    for prefix in (f"{COMPATIBLE}.", f"{COMPATIBLE}/"):  # in the store, and in a checkpoint
+        found = found or _by_name(read_text(directory / f"{prefix}chat_template.jinja"))
+        found = found or _by_name(read_object(directory / f"{prefix}chat_template.json").get("chat_template"))
     tools = read_text(directory / OTHER_TEMPLATES / "tool_use.jinja") or found.get("tool_use")
     # A model may name its only template otherwise.
     chat = found.get("default") or next((source for name, source in found.items() if name != "tool_use"), None)

@@ -80,7 +80,10 @@ def machine(gguf_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_each_model_has_a_gguf_form_whose_tag_selects_a_file():
-    assert [known.alias for known in KNOWN if known.alias not in FORMS] == ["smollm2-135m", "smolvlm-256m"]
+    single = [known.alias for known in KNOWN if known.alias not in FORMS]
+    assert single == ["smollm2-135m", "smolvlm-256m", "deepseek-v4.1-flash"]
+    assert parse_model_name(f"{single[-1]}:gguf") == parse_model_name(single[-1])
+    assert split_tag(parse_model_name(single[-1])) == ("unsloth/DeepSeek-V4.1-Flash-1017-GGUF", "UD-IQ1_S")
     for alias, (mlx, gguf) in FORMS.items():
         repository, tag = split_tag(gguf.model_id)
         files = [f"m-{kind}.gguf" for kind in ("Q8_0", "Q4_K_S", tag)]

@@ -82,14 +82,26 @@ def check_extra(config: Mapping[str, Any], where: str) -> None:
 
     Raises:
         MissingExtra: the extra is not installed.
-        BadInput: the model has its n-gram tables in files that do not belong to a model.
+        BadInput: the model has its n-gram tables in files that do not belong to a model, or is quantised for another loader.
     """
     if _setting(config, "ple_storage"):
         raise BadInput(
             f"{where} keeps its n-gram tables outside its weight files (ple_storage)",
             do="take another conversion of it",
         )
+    if _has_own_quantisation_map(config.get("quantization")):
+        raise BadInput(
+            f"{where} is quantised for Rapid-MLX's own loader, which mlx-vlm cannot follow",
+            do="take another conversion of it, or its GGUF form",
+        )
     require_extra(VLM, where)
+
+
+def _has_own_quantisation_map(quantization: Any) -> bool:
+    """Whether some modules have other bits than the rest, and are listed where mlx-vlm does not look for them."""
+    modules = quantization.get("modules") if isinstance(quantization, Mapping) else None
+    entries = modules.values() if isinstance(modules, Mapping) else ()
+    return any(isinstance(each, Mapping) and each.get("bits") != quantization.get("bits") for each in entries)
 
 
 def require_extra(extra: str, model: str) -> None:

@@ -53,6 +53,8 @@ TEXT_FILES = (
 
 TEMPLATES = "additional_chat_templates"
 """The only subdirectory with files of a model: chat templates for special purposes, as transformers saves them."""
+COMPATIBLE = "tokenizer-compat"
+"""The subdirectory in which Qwen 4's checkpoints have their chat template. The store keeps that under its `flat_name`."""
 
 _TEXT_KINDS = (
     *TEXT_FILES,
@@ -75,7 +77,9 @@ KINDS = (
 )  # fmt: skip
 """What mlx-lm fetches of a repository, except Python code."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+=@,() -]{0,127}")
-_MODULE_FILE = re.compile(r"(\d\d?_(?:Pooling|Dense))/(config\.json|model\.safetensors)")
+_FLATTENED = re.compile(
+    rf"\d\d?_(Pooling|Dense)/(config\.json|model\.safetensors)|{COMPATIBLE}/chat_template\.(jinja|json)"
+)
 _DENSE_WEIGHTS = "[0-9]*_Dense.model.safetensors"
 SHARD = re.compile(r"(.+?)-(\d+)-of-(\d+)\.(safetensors|gguf)")
 """One file of a numbered set."""
@@ -118,13 +122,13 @@ def is_text_file(name: str) -> bool:
 
 def flat_name(name: str) -> str:
     """The name in the store of a repository's file. An embedding model's `1_Pooling/config.json` becomes `1_Pooling.config.json`."""
-    return name.replace("/", ".") if _MODULE_FILE.fullmatch(name) else name
+    return name.replace("/", ".") if _FLATTENED.fullmatch(name) else name
 
 
 def stored_name(path: Path) -> str:
     """The name of a model's file relative to the model's directory."""
     name = f"{path.parent.name}/{path.name}"
-    return flat_name(name) if path.parent.name == TEMPLATES or _MODULE_FILE.fullmatch(name) else path.name
+    return flat_name(name) if path.parent.name == TEMPLATES or _FLATTENED.fullmatch(name) else path.name
 
 
 def is_weights(name: str) -> bool:

@@ -19,6 +19,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.embedders import ENCODERS
 from meshinfer.models.formats.extras import check_extra, needed_extra
 from meshinfer.models.formats.filenames import (
+    COMPATIBLE,
     CONFIG,
     PROJECTOR,
     TEMPLATES,
@@ -125,7 +126,8 @@ def is_supported(model_type: str) -> bool:
 def named_files(directory: Path) -> list[Path]:
     """The files of a directory that can belong to a model by their names, sorted by name. Code only if it is needed."""
     paths = [*directory.iterdir(), *(directory / TEMPLATES).glob("*.jinja")]
-    paths += (path for path in directory.glob("[0-9]*_*/*") if stored_name(path) != path.name)  # of embedding models
+    nested = (*directory.glob("[0-9]*_*/*"), *directory.glob(f"{COMPATIBLE}/*"))  # the first are of embedding models
+    paths += (path for path in nested if stored_name(path) != path.name)
     files = [path for path in paths if is_model_file(stored_name(path)) and path.is_file()]
     if gguf := stored_gguf(directory):
         files += [*gguf, *directory.glob(PROJECTOR)]

@@ -215,3 +215,11 @@ def test_tables_outside_the_weight_files_are_refused(tmp_path: Path):
     (tmp_path / "config.json").write_text(json.dumps(config))
     with pytest.raises((BadInput, CorruptModel), match="outside its weight files"):
         open_model(tmp_path)
+
+
+def test_a_conversion_for_another_loader_is_refused(tmp_path: Path):
+    quantization = {"bits": 4, "group_size": 64, "modules": {"layers.0.ffn.experts.gate_proj": {"bits": 2}}}
+    config = {"model_type": "deepseek_v41", "engram_layer_ids": [1], "quantization": quantization}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with pytest.raises((BadInput, CorruptModel), match="own loader"):
+        open_model(tmp_path)

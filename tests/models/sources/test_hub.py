@@ -22,10 +22,12 @@ from huggingface_hub import constants, snapshot_download
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.units import MIB
 from meshinfer.models import engine_jobs
+from meshinfer.models.formats.filenames import is_text_file
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import http_download as downloads
 from meshinfer.models.store import ModelStore
+from meshinfer.text.files import template_sources
 from meshinfer_testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
@@ -383,6 +385,25 @@ def test_the_answers_of_a_router_cost_no_bytes(
         downloads.download_one(client, url, half, None, lambda _, reason: reasons.add(reason[:7]))
     assert half.read_bytes() == weights
     assert ([span for *_, span in hub.served], reasons) == (["bytes=1000-"], {"", "waiting"})
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["hub", "directory"])
+@pytest.mark.parametrize("name", ["chat_template.jinja", "chat_template.json"])
+def test_a_template_in_tokenizer_compat_is_used(
+    store: ModelStore, hub: HubServer, tmp_path: Path, name: str, is_local: bool
+) -> None:
+    files, checkpoint = hub.repositories[REPOSITORY], tmp_path / "checkpoint"
+    template = files.pop("chat_template.jinja").decode()
+    text = template if name.endswith("jinja") else json.dumps({"chat_template": template})
+    files |= {f"tokenizer-compat/{name}": text.encode(), "tokenizer-compat/tokenizer.json": b"{}"}
+    for each, content in files.items():
+        (checkpoint / each).parent.mkdir(parents=True, exist_ok=True)
+        (checkpoint / each).write_bytes(content)
+    get(store, str(checkpoint) if is_local else REPOSITORY)
+    (stored,) = store.root.rglob("tokenizer-compat*")
+    assert is_text_file(stored.name), "origins fetch it"
+    assert template_sources(stored.parent, {}).chat == template_sources(checkpoint, {}).chat == template
+    assert template_sources(stored.parent, {"chat_template": "own"}).chat == "own"
 
 
 TO_CDN = Reply(302, {"Location": "?signature=1"})
