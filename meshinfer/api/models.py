@@ -96,6 +96,7 @@ class ModelsApi(Endpoints):
         meant = await usable_model(self._backend, name)
         if meant.found:
             entry = found_entry(meant.found)
+            await self._backend.model_card(entry.model_id)  # the first time, it takes longer than a list waits
             model = self._public(name, entry, (await self._facts([entry]))[entry.model_id], meant.found.program)
             return JSONResponse(model)
         if meant.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:

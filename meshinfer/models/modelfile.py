@@ -122,6 +122,11 @@ class Modelfile:
     """File and line of `FROM` and of each parameter, for errors."""
 
 
+def is_bare(template: str) -> bool:
+    """Whether a Go template adds nothing to the prompt. Ollama has such a one for models without their own."""
+    return "".join(template.split()) in {"", "{{.Prompt}}"}
+
+
 def parse_modelfile(text: str, file: str = "Modelfile") -> Modelfile:
     """Raises BadInput, with the line, if an instruction is wrong, or if leaving it out would make another model."""
     texts: dict[str, str] = {}

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS, OllamaRecipe
+from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS, OllamaRecipe, is_bare
 from meshinfer.text.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.files import TemplateSources, read_object, template_sources
 from meshinfer.text.gguf.templates import is_fallback
@@ -49,7 +49,7 @@ def chosen_templates(
         with suppress(CorruptModel):  # it may need a function of a later Ollama
             go = GoChatTemplate(recipe.template, clock)
             loses_thinking = "enable_thinking" in jinja and not go.thinks
-            if not jinja or not (loses_thinking or go.names <= {"prompt"}):
+            if not jinja or not (loses_thinking or is_bare(recipe.template)):
                 for_tools = own.tools or (jinja if "tools" in jinja else None)
                 return ChosenTemplates(go, None if for_tools and shows_whole_turn(go) else for_tools)
     return ChosenTemplates(own.chat, own.tools)

@@ -13,7 +13,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.modelfile import PARAMETERS, RECIPE_FILE, RENDERERS, STORED_KEY, OllamaRecipe
+from meshinfer.models.modelfile import PARAMETERS, RECIPE_FILE, RENDERERS, STORED_KEY, OllamaRecipe, is_bare
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import take_gguf
@@ -122,8 +122,7 @@ def _recipe_file(model: OllamaModel) -> bytes:
 def _recipe_of(model: OllamaModel) -> OllamaRecipe:
     config = model.config
     template = _last_text([blob for kind in _TEMPLATES for blob in model.blobs(kind) if blob.exists()])
-    is_bare = "".join(template.split()) in {"", "{{.Prompt}}"}
-    renderer = config.renderer or (_BY_FAMILY.get(config.model_family, "") if is_bare else "")
+    renderer = config.renderer or (_BY_FAMILY.get(config.model_family, "") if is_bare(template) else "")
     if renderer == "gemma4":  # E2B and E4B have less than 12B weights
         billions = config.model_type.partition(".")[0].removesuffix("B")
         is_large = config.model_type.endswith("B") and billions.isdecimal() and int(billions) >= 11

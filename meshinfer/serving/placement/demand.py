@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -51,6 +50,9 @@ SPARE_SECONDS = 60.0
 """How long an additional instance may be idle. Raising it keeps the memory from other models."""
 EXTRA_SECONDS = 600.0
 """The same for an extra instance of a language model, whose memory any model may take. Coding agents pause for minutes."""
+
+_FOREVER_SECONDS = 1e18
+"""The largest time in a message."""
 
 
 class Demand:
@@ -98,9 +100,9 @@ class Demand:
         first_node = instance.placement.seats[0].node_id
         if first_node == self._this_node.node_id:
             return max(0.0, self._limit_seconds(instance) - max(0.0, self._idle_seconds(instance)))
-        request = encode(KeepLoaded(instance.instance_id, sys.float_info.max))
+        request = encode(KeepLoaded(instance.instance_id, _FOREVER_SECONDS))
         reply = decode(KeepLoaded, await self._this_node.mesh.call(first_node, STAYS_LOADED, request, CALL_SECONDS))
-        return reply.seconds if reply.seconds < sys.float_info.max else math.inf
+        return reply.seconds if reply.seconds < _FOREVER_SECONDS else math.inf
 
     async def _on_stays_loaded(self, _peer: NodeId, payload: bytes) -> bytes:
         request = decode(KeepLoaded, payload)
