@@ -280,6 +280,8 @@ class Heartbeat:
         return self.steps - self.untimed_steps
 
 
+NOTICES = "meshinfer.notice"
+"""A runner's logger whose lines the agent repeats as warnings. It shows the rest of its standard error only after a crash."""
 COMPUTED_NAN = "the GPU computed NaN or infinity"
 
 

@@ -124,6 +124,7 @@ class MlxEngine(Engine):
             max_rows=placement.concurrency,
             max_tokens=max_step_tokens(load),
             context_tokens=placement.context_tokens,
+            model_name=placement.model_id,
         )
         self._weight_bytes = read_memory().active
         if load.draft_path and not placement.mtp:

@@ -3,8 +3,8 @@
 1. `engine.mlx.headers` checks the headers of all tensor files before MLX opens one.
 2. mlx-lm builds the model with lazy parameters. A GGUF file is read in place (`engine.mlx.gguf.weights`). Its quantised
    layers use `engine.mlx.gguf.layers`, or MLX's own layers without the CPU kernels. An adapter is applied (`engine.mlx.adapters`).
-3. On a CPU, activations become float32 (`engine.mlx.cpu.float32`). Without the CPU kernels, float parameters and
-   quantisation scales become float32 too, lazily.
+3. On a CPU, activations become float32, and matrices get row order (`engine.mlx.cpu.float32`). Without the CPU kernels,
+   float parameters and quantisation scales become float32 instead, lazily.
 4. The model becomes a `Stage`. The graph of one step tells which parameters it reads (`engine.mlx.graph`): those of its
    layers, the embedding on the first stage, the final norm and LM head on the last. In a tensor group
    (`engine.mlx.tensor_group`), the layers first become parts of themselves, and only the first rank has the LM head.
@@ -32,7 +32,7 @@ import mlx_lm
 from mlx import nn
 from mlx.utils import tree_flatten
 from mlx_lm.models import llama, qwen3_5
-from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
+from mlx_lm.utils import _get_classes, load_config, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
@@ -56,6 +56,7 @@ from meshinfer.engine.mlx.tensor_uses import (
     tensors_behind,
     unchanged_tensors,
 )
+from meshinfer.engine.mlx.transformers5 import WITH_OTHER_EXPERTS, earlier_config, earlier_experts
 from meshinfer.engine.mlx.vlm.loading import load_text_model
 from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
@@ -146,6 +147,8 @@ def load_seat(
     read = parameters_read_by(stage) if rank == 0 else _parameters_of_states(stage)
     # Models that choose experts in Python, such as dbrx, read more parameters of their layers when they need them.
     needed = _by_layer(model, read | _of_own_layers(stage))
+    if keeps_weights and config["model_type"] == "dbrx":  # an unread expert would keep the source of the others' copies
+        read |= _of_own_layers(stage)
     files, rope = None, rope_arrays(model)
     if is_part:
         own_parts = {unchanged[path]: division for path, division in divided.items() if path in unchanged}
@@ -236,7 +239,12 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
         with redirect_stdout(printed):
             trusts_code = is_trusted(directory)
             return load_model(
-                chosen, lazy=True, strict=strict, get_model_classes=model_classes, trust_remote_code=trusts_code
+                chosen,
+                lazy=True,
+                strict=strict,
+                model_config=earlier_config(load_config(chosen)),
+                get_model_classes=model_classes,
+                trust_remote_code=trusts_code,
             )
     except (ImportError, SyntaxError, NameError) as error:
         raise BadInput(
@@ -260,7 +268,12 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
         model_class = partial(WindowedGemma2, window_tokens=config["sliding_window"])
     if kinds is not None and config.get("model_type") in ("qwen3_5", "qwen3_5_moe"):
         model_class, arguments_class = TiledQwen35, qwen3_5.TextModelArgs
-    if kinds is None and not prefix and not is_idefics and config.get("model_type") not in FAMILIES:
+    if (
+        kinds is None
+        and not prefix
+        and not is_idefics
+        and config.get("model_type") not in (*FAMILIES, *WITH_OTHER_EXPERTS)
+    ):
         return model_class, arguments_class
 
     def build(arguments: Any) -> Any:
@@ -273,6 +286,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
             weights = text_weights(weights) if is_idefics else weights
             # mlx-lm drops the tensors of an MTP head only from some files.
             known = without_head(config, weights if kinds is None else without_unused(weights))
+            known = earlier_experts(str(config.get("model_type")), known)
             return sanitize({name.removeprefix(prefix): array for name, array in known.items()})
 
         model.sanitize = sanitize_known

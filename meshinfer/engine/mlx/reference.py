@@ -13,12 +13,13 @@ import mlx.core as mx
 from mlx import nn
 from mlx_lm.generate import generate_step, generation_stream, wired_limit
 from mlx_lm.models.cache import make_prompt_cache
-from mlx_lm.utils import load_model
+from mlx_lm.utils import load_config, load_model
 
 from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.platform import Platform
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
+from meshinfer.engine.mlx.transformers5 import earlier_config
 from meshinfer.wire.records import Sampling
 
 _MARGINS = (0.0, *(2.0**power for power in range(-8, 6)))
@@ -27,11 +28,12 @@ _MARGINS = (0.0, *(2.0**power for power in range(-8, 6)))
 
 def answer_reference(directory: Path, question: dict[str, Any], platform: Platform) -> list[list[float]]:
     """`token_margins` for each of the question's `completions`, or `token_seconds` for each of its `runs`."""
-    model, _ = load_model(directory)
+    model, _ = load_model(directory, lazy=True, model_config=earlier_config(load_config(directory)))
     if platform.keeps_weights:
         compute_in_float32(model)
     elif platform.computes_float32:
         model.set_dtype(mx.float32)
+    mx.eval(model.parameters())
     streams: Any = [generation_stream]
     with wired_limit(model, streams):  # as `mlx_lm.stream_generate` does
         if "completions" in question:

@@ -33,6 +33,7 @@ from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.cache_entry import Entry, cut_entry
 from meshinfer.engine.mlx.cache_parts import is_truncatable
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
+from meshinfer.engine.mlx.cpu.fallbacks import FallbackLog
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable
@@ -74,7 +75,9 @@ _STEPS_PER_CLEARING = 512
 class Stepper(PipelineStage):
     """A stage of the loaded layers of `seat`. It runs steps on the thread that loaded them."""
 
-    def __init__(self, seat: LoadedSeat, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
+    def __init__(
+        self, seat: LoadedSeat, *, max_rows: int, max_tokens: int, context_tokens: int, model_name: str = ""
+    ) -> None:
         self.stage = stage = seat.stage
         self.vocab_size = seat.vocab_size
         self.sampler = MlxSampler()
@@ -109,6 +112,7 @@ class Stepper(PipelineStage):
         # mlx-vlm's caches cannot be restored in place.
         self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, VlmModel)
         self._captured = CapturedSteps(stage, has_results=self.leads)
+        self._fallbacks = FallbackLog(model_name or seat.model_type)
 
     @property
     def cache_bytes(self) -> int:
@@ -261,7 +265,8 @@ class Stepper(PipelineStage):
 
     def forward(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array]) -> Any:
         """On the CPU path, this returns when the result is computed. On the GPU path, reading the result waits for it."""
-        outputs = self._forward(control, tokens, carried)
+        with self._fallbacks.step():
+            outputs = self._forward(control, tokens, carried)
         return self.mtp.split(control, tokens.shape[1], outputs) if isinstance(self.mtp, MlxMtpHead) else outputs
 
     def _forward(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array]) -> Any:

@@ -31,6 +31,7 @@ from meshinfer.system.signals import is_illegal_instruction, killed_by
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import (
     AGENT_MESSAGES,
+    NOTICES,
     RUNNER_MESSAGES,
     AgentMessage,
     ConnectionTaken,
@@ -242,7 +243,11 @@ class RunnerProcess:
                 self._passed.popleft().set()
 
     def _keep_error(self, line: str) -> None:
-        self._last_errors.append(line[:500])
+        logger, _, notice = line[:500].partition(": ")
+        if logger == NOTICES:
+            log.warning("%s", notice)
+        else:
+            self._last_errors.append(line[:500])
 
     def _exit_reason(self) -> str:
         code = self._process.returncode

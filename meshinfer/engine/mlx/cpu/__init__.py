@@ -11,12 +11,14 @@ MLX's function of the same name.
 | `blocks.h` | the quantised types of GGUF files |
 | `rounded.h` | inputs as integers of 16 or 8 bits, and each processor's instructions for their products |
 | `packed.h`, `block_inputs.h`, `integer_panels.h` | products with quantised weights: two for decode steps, one for prompts |
+| `small_floats.h` | MXFP8 and NVFP4 |
 | `linear.h`, `attention.h`, `elementwise.h`, `activations.h`, `recurrent.h` | the arithmetic, without MLX |
 | `threads.h` | the thread pool |
 | `operation.h` | an operation as MLX schedules it |
 | `products.cpp`, `fast.cpp`, `recurrent.cpp`, `activations.cpp`, `blas.cpp`, `tasks.cpp` | the functions of MLX that are replaced |
 | `large_arrays.cpp` | sums and copies of a prompt's arrays on all threads; huge pages |
 | `capture.cpp`, `captured_graph.py` | running the operations of a graph again, on new inputs |
+| `fallbacks.cpp`, `fallbacks.py` | finding and logging the large operations that are left to MLX |
 | `build.py` | compiles the library for this processor, once |
 | `library.py` | loads it |
 | `float32.py` | float32 activations over weights as they are stored |

@@ -33,7 +33,9 @@ from meshinfer.system.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
 HERE = Path(__file__).parent
-UNITS = ("products", "fast", "kv_format", "recurrent", "activations", "large_arrays", "capture", "blas", "tasks")
+UNITS = (
+    "products", "fast", "kv_format", "recurrent", "activations", "large_arrays", "capture", "fallbacks", "blas", "tasks",
+)  # fmt: skip
 FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
 """With -O2 the kernels take twice as long."""
 COMPILE_SECONDS = 600.0

@@ -67,26 +67,6 @@ thread_local Capture* current = nullptr;
 
 bool is_lazy(const array& a) { return a.status() == array::unscheduled; }
 
-// All arrays that the outputs depend on, each after its inputs.
-std::vector<array> sorted_graph(const std::vector<array>& outputs) {
-  std::vector<array> sorted;
-  std::unordered_set<std::uintptr_t> seen;
-  std::vector<std::pair<array, size_t>> path;
-  for (const array& output : outputs) {
-    if (seen.insert(output.id()).second) path.emplace_back(output, 0);
-    while (!path.empty()) {
-      auto& [a, visited] = path.back();
-      if (is_lazy(a) && visited < a.inputs().size()) {
-        const array input = a.inputs()[visited++];
-        if (seen.insert(input.id()).second) path.emplace_back(input, 0);
-      } else {
-        sorted.push_back(a), path.pop_back();
-      }
-    }
-  }
-  return sorted;
-}
-
 // Why the operation that computes `a` cannot be captured; empty if it can.
 std::string refusal(const array& a) {
   const std::string_view name = a.primitive().name();
@@ -150,6 +130,25 @@ void evaluate(Capture& capture, const std::vector<array>& outputs) {
 
 }  // namespace
 
+std::vector<array> kernels::sorted_graph(const std::vector<array>& outputs) {
+  std::vector<array> sorted;
+  std::unordered_set<std::uintptr_t> seen;
+  std::vector<std::pair<array, size_t>> path;
+  for (const array& output : outputs) {
+    if (seen.insert(output.id()).second) path.emplace_back(output, 0);
+    while (!path.empty()) {
+      auto& [a, visited] = path.back();
+      if (is_lazy(a) && visited < a.inputs().size()) {
+        const array input = a.inputs()[visited++];
+        if (seen.insert(input.id()).second) path.emplace_back(input, 0);
+      } else {
+        sorted.push_back(a), path.pop_back();
+      }
+    }
+  }
+  return sorted;
+}
+
 bool kernels::capture_task(std::function<void()>& task) {
   if (!current) return false;
   if (current->phase != Capture::collecting) {
@@ -188,6 +187,7 @@ array slice_update(const array& cache, const array& token, const array& index, s
 }
 
 void eval(std::vector<array> outputs) {
+  note_fallbacks(outputs);
   if (current && current->phase == Capture::awaiting_eval) return evaluate(*current, outputs);
   static const auto mlx = original((void (*)(std::vector<array>))&eval);
   mlx(std::move(outputs));

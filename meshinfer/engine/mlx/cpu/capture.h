@@ -1,8 +1,14 @@
-// What other files need to know of `capture.cpp`.
+// What other files need to know of `capture.cpp`, and it of `fallbacks.cpp`.
 #pragma once
 #include "operation.h"
 
 namespace kernels {
+
+// All arrays that the outputs depend on, each after its inputs.
+std::vector<mx::array> sorted_graph(const std::vector<mx::array>& outputs);
+
+// Called before these arrays are evaluated.
+void note_fallbacks(const std::vector<mx::array>& outputs);
 
 // Takes a task of the graph that this thread is capturing. False: the caller runs it as usual.
 bool capture_task(std::function<void()>& task);

@@ -51,11 +51,12 @@ def _errors(library: ctypes.CDLL) -> dict[str, float]:
             ours, size = mx.quantized_matmul(x, *packed, group_size=64, bits=bits), mx.abs(plain).max()
             compare("quantized_matmul", ours / size, plain / size)
             compare("matmul", x @ mx.contiguous(weights.T), plain)
-        packed = mx.quantize(mx.random.normal((75, 192)), mode="mxfp4")
-        plain = x @ mx.dequantize(*packed, mode="mxfp4", dtype=mx.float32).T
-        compare(
-            "mxfp4", mx.quantized_matmul(x, *packed, mode="mxfp4") / mx.abs(plain).max(), plain / mx.abs(plain).max()
-        )
+        for mode in ("mxfp4", "mxfp8", "nvfp4"):
+            packed = mx.quantize(mx.random.normal((2, 192, 192)), mode=mode)
+            weights = mx.dequantize(*packed, mode=mode, dtype=mx.float32)
+            for transpose, plain in ((True, x @ weights.swapaxes(1, 2)), (False, x @ weights)):
+                ours, size = mx.quantized_matmul(x, *packed, transpose=transpose, mode=mode), mx.abs(plain).max()
+                compare(mode, ours / size, plain / size)
     x = mx.random.normal((20, 512))
     for kind, (weights, size) in BLOCK_SIZES.items():
         # Without bit 6, no two bytes are an infinite scale.

@@ -3,6 +3,9 @@
 An operation's result has the widest type of its inputs. So it is enough that the embedding, which comes first, gives
 float32: matrices and scales keep their type and their size in memory. Vectors become float32, because some models compute
 with them alone: 1 + weight in Gemma's norms would be rounded to half precision.
+
+The kernels read a matrix row after row. Many models' `sanitize` makes views of a maker's tensors instead: halves of fused
+experts, or transposes. Those are copied when they are read, which frees their source. Other matrices are not copied.
 """
 
 from __future__ import annotations
@@ -12,8 +15,8 @@ from mlx import nn
 
 
 def compute_in_float32(model: nn.Module) -> None:
-    """Let the model's embeddings give float32, and convert its vectors."""
-    model.apply(lambda array: array.astype(mx.float32) if _is_vector(array) else array)
+    """Let the model's embeddings give float32, convert its vectors, and put its matrices in row order, all lazily."""
+    model.apply(_for_kernels)
     for module in model.modules():
         if type(module) is nn.Embedding:
             module.__class__ = _Embedding
@@ -21,8 +24,10 @@ def compute_in_float32(model: nn.Module) -> None:
             module.__class__ = _QuantizedEmbedding
 
 
-def _is_vector(array: mx.array) -> bool:
-    return array.ndim <= 1 and mx.issubdtype(array.dtype, mx.floating)
+def _for_kernels(array: mx.array) -> mx.array:
+    if array.ndim > 1:
+        return mx.contiguous(array)
+    return array.astype(mx.float32) if mx.issubdtype(array.dtype, mx.floating) else array
 
 
 class _Embedding(nn.Embedding):

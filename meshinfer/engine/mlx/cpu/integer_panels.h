@@ -20,6 +20,7 @@ class IntegerPanels {
 
   // Whether these panels beat the next wider ones for `w`: 16 bits against float32, 8 against 16. Other weights are not supported.
   static bool are_faster(const Weights& w) {
+    if (w.has_small_floats()) return false;
     if constexpr (IS_NARROW && SUMS_IN_HALVES) {
       if (w.blocks == Blocks::none) return w.bits == 4;
       return with_type(w.blocks, []<class Type>(Type*) { return Type::WIDTH < 8; });

@@ -66,6 +66,48 @@ int rows_within(const array& a, int axis) {
   return std::accumulate(a.shape().begin() + axis + 1, a.shape().end() - 1, 1, std::multiplies<>());
 }
 
+// Copies an array of any layout into row order. A checkpoint may have 100 GB of experts that are views of fused tensors.
+class InRowOrder : public Operation {
+ public:
+  explicit InRowOrder(mx::Stream stream) : Operation(stream, "Contiguous", nullptr) {}
+
+  void eval_cpu(const std::vector<array>& in, std::vector<array>& outputs) override {
+    const array& a = in[0];
+    array& out = outputs[0];
+    // MLX's rule: a part of a larger buffer is copied, so that the rest can be freed.
+    if (a.flags().row_contiguous && a.buffer_size() <= out.nbytes() + 16'384) return out.copy_shared_buffer(a);
+    out.set_data(mx::allocator::malloc(out.nbytes()));
+    const auto copy_all = a.itemsize() == 4 ? copy<uint32_t> : a.itemsize() == 2 ? copy<uint16_t> : copy<uint8_t>;
+    mx::cpu::get_command_encoder(stream()).dispatch(
+        [copy_all, from = a.data<char>(), to = out.data<char>(), shape = a.shape(), strides = a.strides()] { copy_all(from, to, shape, strides); });
+  }
+
+ private:
+  template <class T>
+  static void copy(const char* source, char* target, const mx::Shape& shape, const mx::Strides& strides) {
+    constexpr int BAND = 32;  // rows that are copied together: of a transpose, they share their cache lines
+    const int rank = shape.size(), rows = shape[rank - 2], columns = shape[rank - 1], bands = (rows + BAND - 1) / BAND;
+    const int64_t down = strides[rank - 2], across = strides[rank - 1];
+    Threads::shared().run(std::accumulate(shape.begin(), shape.end() - 2, bands, std::multiplies<>()), [&](int part) {
+      const int first = part % bands * BAND, count = std::min(BAND, rows - first);
+      const T* from = (const T*)source + first * down;
+      for (int axis = rank - 3, rest = part / bands; axis >= 0; rest /= shape[axis--]) from += rest % shape[axis] * strides[axis];
+      T* const to = (T*)target + ((int64_t)(part / bands) * rows + first) * columns;
+      if (across == 1) {
+        for (int r = 0; r < count; ++r) std::copy_n(from + r * down, columns, to + (int64_t)r * columns);
+        return;
+      }
+      T tile[BAND][BAND];  // rows that are a power of two apart would evict each other from the cache
+      for (int column = 0; column < columns; column += BAND) {
+        const int width = std::min(BAND, columns - column);
+        for (int c = 0; c < width; ++c)
+          for (int r = 0; r < count; ++r) tile[r][c] = from[r * down + (column + c) * across];
+        for (int r = 0; r < count; ++r) std::copy_n(tile[r], width, to + (int64_t)r * columns + column);
+      }
+    });
+  }
+};
+
 // Linux gives huge pages only on request on many systems, Ubuntu among them. Only pages that lie wholly inside the buffer are
 // requested, so it takes no more memory than is counted.
 void request_huge_pages(array& a) {
@@ -90,6 +132,14 @@ void array::set_data(allocator::Data data) {
   const bool is_owned = data.is_owned();
   mlx(this, std::move(data));
   if (is_owned) request_huge_pages(*this);
+}
+
+array contiguous(const array& a, bool allow_col_major, StreamOrDevice device) {
+  static const auto mlx = original(&contiguous);
+  const Stream s = to_stream(device);
+  if (s.device != Device::cpu || allow_col_major || a.is_tracer() || a.ndim() < 2 || a.itemsize() > 4 || !is_large(a.size(), a.shape(-1)))
+    return mlx(a, allow_col_major, s);
+  return array(a.shape(), a.dtype(), std::make_shared<InRowOrder>(s), {a});
 }
 
 array add(const array& a, const array& b, StreamOrDevice device) {

@@ -13,6 +13,7 @@
 #include "block_inputs.h"
 #include "integer_panels.h"
 #include "packed.h"
+#include "small_floats.h"
 #include "weights.h"
 
 namespace kernels {
@@ -34,6 +35,7 @@ class FewInputs {
   void prepare(const Weights& w, const float* const* x, int count) {
     rows_ = x, count_ = count;
     if (w.blocks != Blocks::none) return of_blocks_.prepare(x, count, w.columns);
+    if (w.has_small_floats()) return;
     if (w.bits == 4 || w.bits == 8) of_packed_.prepare(w, x, count);
     else if (w.bits) sum_groups(w);
     else align(w.columns);
@@ -43,6 +45,8 @@ class FewInputs {
   void multiply(const Weights& w, int from, int to, float* out, int64_t stride) const {
     if (w.blocks != Blocks::none) return of_blocks_.multiply(w.blocks, w.values, w.pitch, from, to, out, stride);
     if (!w.bits) return plain(w.from(from), to - from, out + from, stride);
+    if (w.has_small_floats())
+      return (w.bits == 8 ? SmallFloats<8>::multiply : SmallFloats<4>::multiply)(w.from(from), to - from, rows_, count_, out + from, stride);
     if (w.bits != 4 && w.bits != 8) return unusual(w, from, to, out, stride);
     // Kernels read a whole register at the end of a row, and so on into the next rows. The last rows of the matrix are
     // multiplied from a copy with room behind it.
@@ -293,19 +297,34 @@ inline void unpack_panel_of_blocks(const Weights& w, int row, int from, int to, 
     }
 }
 
+// Columns [from, from + count) of one row as float32, for all but blocks. With packed weights, both are multiples of 16.
+inline void unpack_row(const Weights& w, int row, int from, int count, float* to) {
+  const Weights one = w.from(row);
+  if (!w.bits) return widen(w.format, one.values + (int64_t)from * bytes(w.format), to, count);
+  if (w.has_small_floats()) return (w.bits == 8 ? SmallFloats<8>::unpack : SmallFloats<4>::unpack)(one, from, count, to);
+  unpack_integers(one.values, one.values + one.rows * w.pitch, w.bits, from, count, to);
+  for (int k = 0, end; k < count; k = end) {
+    const int group = (from + k) / w.group, at = group * bytes(w.format);
+    const float scale = number(w.format, one.scales + at), bias = w.is_fp4() ? FP4_BIAS * scale : number(w.format, one.biases + at);
+    end = std::min(count, (group + 1) * w.group - from);
+    if (w.is_fp4()) for (int i = k; i < end; ++i) to[i] = MXFP4_VALUES[(int)to[i]];
+    for (int i = k; i < end; ++i) to[i] = to[i] * scale + bias;
+  }
+}
+
 // panel[k - from][r] = row `row + r`, column k, for columns [from, to): N rows, 0 where the matrix has no more.
 inline void unpack_panel(const Weights& w, int row, int from, int to, float* panel) {
   if (w.blocks != Blocks::none) return unpack_panel_of_blocks(w, row, from, to, panel);
   const int n = std::min(N, w.rows - row), depth = to - from;
   if (n < N) std::fill(panel, panel + (size_t)depth * N, 0.0f);
-  if (w.bits != 4 && w.bits != 8) {
+  const bool has_integers = w.bits && !w.has_small_floats();
+  if (!has_integers || (w.bits != 4 && w.bits != 8)) {
     const char* const end = w.values + (int64_t)w.rows * w.pitch;
     alignas(64) float lines[L][DEPTH] = {};
     for (int first = 0; first < n; first += L) {
       for (int r = 0; r < L && first + r < n; ++r) {
-        const char* values = w.values + (row + first + r) * w.pitch;
-        if (w.bits) unpack_integers(values, end, w.bits, from, depth, lines[r]);
-        else widen(w.format, values + (int64_t)from * bytes(w.format), lines[r], depth);
+        if (has_integers) unpack_integers(w.values + (row + first + r) * w.pitch, end, w.bits, from, depth, lines[r]);
+        else unpack_row(w, row + first + r, from, depth, lines[r]);
       }
       int k = 0;
       for (; k + L <= depth; k += L) {
@@ -318,7 +337,7 @@ inline void unpack_panel(const Weights& w, int row, int from, int to, float* pan
         for (int r = 0; r < L; ++r) panel[(size_t)k * N + first + r] = lines[r][k];
     }
   }
-  if (!w.bits) return;
+  if (!has_integers) return;
   const int per = 32 / w.bits, words = depth / per;  // for 4 and 8 bits
   uint32_t turned[DEPTH / 4][N] = {};
   if (w.bits == 4 || w.bits == 8)
@@ -401,5 +420,26 @@ class ManyInputs {
   IntegerPanels<16> integers_;
   IntegerPanels<8> bytes_;
 };
+
+// ---- weights that are not transposed -----------------------------------------------------------------------------
+
+// out[m * w.columns + n] = sum over k of x[m][k] * w[k][n], for columns [first, end): the share of one thread. `first` is a
+// multiple of 32. Latent attention expands a prompt's keys so.
+inline void multiply_untransposed(const Weights& w, const float* const* x, int count, int first, int end, float* out) {
+  constexpr int STRIP = 32;  // columns that are unpacked together
+  static thread_local std::vector<float> units;
+  alignas(64) float strip[DEPTH * STRIP] = {};
+  for (int from = 0; from < w.rows; from += DEPTH) {
+    const int depth = std::min(DEPTH, w.rows - from);
+    pack_units(x, count, from, from + depth, units);
+    for (int column = first; column < end; column += STRIP) {
+      const int columns = std::min(STRIP, end - column);
+      for (int k = 0; k < depth; ++k) unpack_row(w, from + k, column, columns, strip + k * STRIP);
+      for (int n = 0; n < columns; n += N)
+        multiply_tiles(units.data(), (int64_t)depth * UNIT, strip + n, STRIP, depth, out + column + n, w.columns, count,
+                       std::min(N, columns - n), from > 0);
+    }
+  }
+}
 
 }  // namespace kernels

@@ -115,24 +115,28 @@ Weights weights_of_blocks(Blocks blocks, const array& values) {
   return {rows, pitch / size.bytes * size.weights, 0, 0, Format::f32, values.data<char>(), nullptr, nullptr, pitch, blocks};
 }
 
-// The last of a matrix's arrays has plain weights, blocks, biases, or the scales of MXFP4.
-Format format_of_last(const array& last) { return last.dtype() == mx::uint8 ? Format::fp4_scale : format_of(last); }
-
-// A weight matrix among an operation's inputs: values, and for packed ones scales and biases.
+// A weight matrix among an operation's inputs, or a stack of them: values, and for packed ones scales and biases.
 struct Matrix {
   int rows, bits, group;
   std::vector<array> arrays;
   Blocks blocks = Blocks::none;
 
+  // Of the plain weights, or of the scales. Those of one byte are MXFP4's, MXFP8's or NVFP4's.
+  Format format() const {
+    if (arrays.back().dtype() != mx::uint8) return format_of(arrays.back());
+    return bits == 4 && group == 32 ? Format::fp4_scale : Format::small_float_scale;
+  }
+  int columns() const { return bits ? (int)((int64_t)arrays[0].shape(-1) * 32 / bits) : arrays[0].shape(-1); }
+  // Of a stack: the first matrix.
   Weights weights() const {
     if (blocks != Blocks::none) return weights_of_blocks(blocks, arrays[0]);
-    const int columns = bits ? (int)((int64_t)arrays[0].shape(-1) * 32 / bits) : arrays[0].shape(-1);
-    Weights w{rows, columns, bits, group, format_of_last(arrays.back()), arrays[0].data<char>()};
+    Weights w{rows, columns(), bits, group, format(), arrays[0].data<char>()};
     if (bits) w.scales = arrays[1].data<char>(), w.biases = arrays[2].data<char>();
     return w;
   }
   bool is_like(const Matrix& other) const {
-    return bits == other.bits && group == other.group && (blocks == Blocks::none) == (other.blocks == Blocks::none);
+    return bits == other.bits && group == other.group && (blocks == Blocks::none) == (other.blocks == Blocks::none) &&
+           (format() == Format::small_float_scale) == (other.format() == Format::small_float_scale);
   }
   // Parameters can be read before MLX evaluates the operation that they belong to.
   bool is_stored() const {
@@ -249,24 +253,31 @@ const array* argument_of_gelu(const array& a) {
   return cube && is_unevaluated(*cube, "Power") && cube->inputs()[0].id() == x->id() && is_constant(cube->inputs()[1], 3) ? x : nullptr;
 }
 
-bool can_unpack(const array& x, const array& w, const array& scales, const std::optional<array>& biases, int group,
-                int bits, const std::string& mode) {
-  return mode == "affine" && biases && bits >= 1 && bits <= 8 && group >= 32 && x.shape(-1) % group == 0 &&
-         (int64_t)x.shape(-1) * bits == (int64_t)w.shape(-1) * 32 && is_float(scales) && scales.dtype() == biases->dtype();
-}
-
-bool is_mxfp4(const array& x, const array& w, const array& scales, const std::optional<array>& biases,
-              std::optional<int> group, std::optional<int> bits, const std::string& mode) {
+// A matrix or a stack in one of MLX's quantised modes; none if the kernels lack its format, or its shapes do not fit.
+std::optional<Matrix> packed(const array& w, const array& scales, const std::optional<array>& biases, std::optional<int> group,
+                             std::optional<int> bits, const std::string& mode, mx::Stream s) {
+  const bool is_affine = mode == "affine";
+  const int usual_bits = mode == "mxfp8" ? 8 : 4, usual_group = is_affine ? 64 : mode == "nvfp4" ? 16 : 32;
+  const int b = bits.value_or(usual_bits), g = group.value_or(usual_group);
+  const bool is_known =
+      is_affine ? biases && b >= 1 && b <= 8 && g >= 32 && is_float(scales) && is_float(*biases) && biases->shape() == scales.shape()
+                : (mode == "mxfp4" || mode == "mxfp8" || mode == "nvfp4") && !biases && b == usual_bits && g == usual_group &&
+                      scales.dtype() == mx::uint8;
+  if (!is_known || w.dtype() != mx::uint32 || w.ndim() < 2 || !w.size() || (int64_t)w.shape(-1) * 32 % (b * g)) return std::nullopt;
   mx::Shape of_scales = w.shape();
-  of_scales.back() /= 4;
-  return mode == "mxfp4" && !biases && group.value_or(32) == 32 && bits.value_or(4) == 4 && w.dtype() == mx::uint32 &&
-         x.shape(-1) % 32 == 0 && x.shape(-1) == w.shape(-1) * 8 && scales.dtype() == mx::uint8 && scales.shape() == of_scales;
+  of_scales.back() = (int64_t)w.shape(-1) * 32 / (b * g);
+  if (scales.shape() != of_scales) return std::nullopt;
+  const mx::Dtype type = is_affine ? mx::promote_types(scales.dtype(), biases->dtype()) : mx::uint8;
+  const array own = in_order(mx::astype(scales, type, s), s);  // without biases, it takes their place, too
+  return Matrix{w.shape(-2), b, g, {in_order(w, s), own, is_affine ? in_order(mx::astype(*biases, type, s), s) : own}};
 }
 
-// Values, scales, and the scales again in the place of biases.
-std::vector<array> arrays_of_mxfp4(const array& w, const array& scales, mx::Stream s) {
-  const array own = in_order(scales, s);
-  return {in_order(w, s), own, own};
+// `w` if it is a float parameter that lies row after row. For float32 inputs `x`, also if `w` is about to be cast from one.
+std::optional<Matrix> plain(const array& w, const array& x, mx::Stream s) {
+  const bool is_widened = is_unevaluated(w, "AsType") && w.dtype() == mx::float32 && x.dtype() == mx::float32;
+  const array& stored = is_widened ? w.inputs()[0] : w;
+  if (!is_ours(stored, s) || stored.ndim() < 2 || stored.has_primitive() || !stored.flags().row_contiguous) return std::nullopt;
+  return Matrix{stored.shape(-2), 0, 0, {stored}};
 }
 
 // The type that `mode` names, if `w` has whole blocks of it for `columns` weights; none if it names a mode of MLX.
@@ -279,52 +290,85 @@ Blocks checked_blocks(const array& w, int columns, const std::string& mode) {
   return blocks;
 }
 
-// Each of x's matrices times the expert that `to` names for it. `weights`: values, and for packed ones scales and biases.
-array experts(const array& x, const array& which, int rows, int bits, int group, std::vector<array> weights, mx::Stream s,
-              Blocks blocks = Blocks::none) {
+// x times the matrix itself, not its transpose.
+void multiply_untransposed(const Weights& w, const std::vector<const float*>& x, float* out) {
+  constexpr int INPUTS = 16 * TILE, COLUMNS = 256;  // of a share; it unpacks its weights and packs its inputs itself
+  const int count = (int)x.size(), across = (w.columns + COLUMNS - 1) / COLUMNS;
+  Threads::shared().run((count + INPUTS - 1) / INPUTS * across, [&](int share) {
+    const int m = share / across * INPUTS, n = share % across * COLUMNS;
+    kernels::multiply_untransposed(w, &x[m], std::min(INPUTS, count - m), n, std::min(w.columns, n + COLUMNS), out + (int64_t)m * w.columns);
+  });
+}
+
+// How a stack of matrices is multiplied.
+enum class Use { experts, heads, untransposed_heads };
+
+// Each of x's matrices times the matrix of the stack that `which` names for it.
+array experts(const array& x, const array& which, const Matrix& stack, mx::Stream s, Use use = Use::experts) {
   const mx::Shape outer(x.shape().begin(), x.shape().end() - 2);
   const int matrices = std::accumulate(outer.begin(), outer.end(), 1, std::multiplies<>());
   const array from = mx::reshape(mx::arange(matrices, mx::uint32, s), outer, s);
   const auto pairs = mx::broadcast_arrays({from, mx::astype(which, mx::uint32, s)}, s);
-  const int each = x.shape(-2), columns = x.shape(-1), count = (int)weights.size();
+  const int each = x.shape(-2), rows = use == Use::untransposed_heads ? stack.columns() : stack.rows, count = (int)stack.arrays.size();
   mx::Shape shape = pairs[0].shape();
   shape.push_back(each), shape.push_back(rows);
-  const mx::Dtype type = mx::promote_types(x.dtype(), weights.back().dtype());
-  weights.insert(weights.begin(), x);
-  for (const array& side : pairs) weights.push_back(mx::contiguous(side, false, s));
-  return Operation::make("Experts", s, shape, type, std::move(weights), [=](const std::vector<array>& in, array& out) {
-    Weights first{rows, columns, bits, group, format_of_last(in[count]), in[1].data<char>()};
-    if (bits) first.scales = in[2].data<char>(), first.biases = in[3].data<char>();
-    if (blocks != Blocks::none) first = weights_of_blocks(blocks, in[1]);
+  const mx::Dtype type = mx::promote_types(x.dtype(), stack.arrays.back().dtype());
+  std::vector<array> inputs{x};
+  inputs.insert(inputs.end(), stack.arrays.begin(), stack.arrays.end());
+  for (const array& side : pairs) inputs.push_back(mx::contiguous(side, false, s));
+  const Matrix format{stack.rows, stack.bits, stack.group, {}, stack.blocks};
+  return Operation::make("Experts", s, shape, type, std::move(inputs), [=](const std::vector<array>& in, array& out) {
+    Matrix own = format;
+    own.arrays.assign(in.begin() + 1, in.begin() + 1 + count);
     const auto *from = in[count + 1].data<uint32_t>(), *to = in[count + 2].data<uint32_t>();
-    return [=, pairs = (int)in[count + 1].size(), x = Rows(in[0]), result = Result(out)] {
-      std::vector<float> space, wide, joined;
+    return [=, first = own.weights(), pairs = (int)in[count + 1].size(), x = Rows(in[0]), result = Result(out)] {
+      std::vector<float> space, wide;
       float* const out = result.begin(wide);
       const auto all = x.read_all(space);
-      std::vector<int> order(pairs);  // expert after expert: its weights are read once for all that chose it
+      std::vector<int> order(pairs), starts;  // expert after expert: its weights are read once for all that chose it
       std::iota(order.begin(), order.end(), 0);
       std::stable_sort(order.begin(), order.end(), [&](int a, int b) { return to[a] < to[b]; });
-      const bool is_prompt = pairs * each >= PROMPT_ROWS * USUAL_EXPERTS;
-      for (int i = 0, next; i < pairs; i = next) {
+      for (int i = 0; i < pairs; ++i)
+        if (!i || to[order[i]] != to[order[i - 1]]) starts.push_back(i);
+      const int chosen = (int)starts.size();
+      starts.push_back(pairs);
+      const bool is_prompt = use == Use::experts && pairs * each >= PROMPT_ROWS * USUAL_EXPERTS;
+      const auto multiply_one = [&](int number) {
+        const int i = starts[number], next = starts[number + 1];
         std::vector<const float*> mine;
-        for (next = i; next < pairs && to[order[next]] == to[order[i]]; ++next)
-          for (int m = 0; m < each; ++m) mine.push_back(all[(size_t)from[order[next]] * each + m]);
-        Weights w = first;
-        const int64_t expert = to[order[i]], scales = expert * rows * w.groups() * bytes(w.format);
-        w.values += expert * rows * w.pitch;
-        if (bits) w.scales += scales, w.biases += scales;
-        if (order[next - 1] - order[i] == next - 1 - i) {  // their results are neighbours, as those of sorted tokens
-          multiply(std::vector<Product>{{w, out + (int64_t)order[i] * each * rows}}, mine, is_prompt);
-          continue;
-        }
-        joined.resize(mine.size() * rows);
-        multiply(std::vector<Product>{{w, joined.data()}}, mine, is_prompt);
         for (int k = i; k < next; ++k)
-          std::copy_n(joined.data() + (int64_t)(k - i) * each * rows, (int64_t)each * rows, out + (int64_t)order[k] * each * rows);
-      }
+          for (int m = 0; m < each; ++m) mine.push_back(all[(size_t)from[order[k]] * each + m]);
+        Weights w = first;
+        const int64_t before = (int64_t)to[order[i]] * w.rows, scales = before * w.groups() * bytes(w.format);
+        w.values += before * w.pitch;
+        if (w.bits) w.scales += scales, w.biases += scales;
+        const bool are_neighbours = order[next - 1] - order[i] == next - 1 - i;  // as the results of sorted tokens
+        std::vector<float> joined(are_neighbours ? 0 : mine.size() * rows);
+        float* const results = are_neighbours ? out + (int64_t)order[i] * each * rows : joined.data();
+        if (use == Use::untransposed_heads) multiply_untransposed(w, mine, results);
+        else multiply(std::vector<Product>{{w, results}}, mine, is_prompt);
+        for (int k = i; k < next && !are_neighbours; ++k)
+          std::copy_n(results + (int64_t)(k - i) * each * rows, (int64_t)each * rows, out + (int64_t)order[k] * each * rows);
+      };
+      // A head's product in a decode step is too small to divide. So threads take whole heads, and the pool runs the parts of
+      // each on the thread that has it.
+      if (use == Use::heads && pairs / chosen * each <= FewInputs::MOST && first.rows * first.pitch < 500'000)
+        Threads::shared().run(chosen, multiply_one);
+      else
+        for (int number = 0; number < chosen; ++number) multiply_one(number);
       result.end(out);
     };
   });
+}
+
+// x times a matrix, or times one for each head, as `matmul` broadcasts them. None for other shapes.
+std::optional<array> product(const array& x, const std::optional<Matrix>& matrix, bool transpose, mx::Stream s) {
+  if (!matrix || x.shape(-1) != (transpose ? matrix->columns() : matrix->rows)) return std::nullopt;
+  const array& w = matrix->arrays[0];
+  if (w.ndim() == 2 && transpose) return Linear::make(x, *matrix, s);
+  if (w.ndim() > 3 || x.ndim() < 2) return std::nullopt;
+  const array which = w.ndim() == 3 ? mx::arange(w.shape(0), mx::uint32, s) : array(0u);
+  return experts(x, which, *matrix, s, transpose ? Use::heads : Use::untransposed_heads);
 }
 
 }  // namespace
@@ -335,14 +379,11 @@ array quantized_matmul(const array& x, const array& w, const array& scales, cons
                        bool transpose, std::optional<int> group_size, std::optional<int> bits, const std::string& mode,
                        StreamOrDevice device) {
   const Stream s = to_stream(device);
-  const int b = bits.value_or(4), g = group_size.value_or(64);
   if (is_ours(x, s) && transpose && w.ndim() == 2)
     if (const Blocks blocks = checked_blocks(w, x.shape(-1), mode); blocks != Blocks::none)
       return Linear::make(x, {w.shape(0), 0, 0, {in_order(w, s)}, blocks}, s);
-  if (is_ours(x, s) && transpose && w.ndim() == 2 && can_unpack(x, w, scales, biases, g, b, mode))
-    return Linear::make(x, {w.shape(0), b, g, {in_order(w, s), in_order(scales, s), in_order(*biases, s)}}, s);
-  if (is_ours(x, s) && transpose && w.ndim() == 2 && is_mxfp4(x, w, scales, biases, group_size, bits, mode))
-    return Linear::make(x, {w.shape(0), 4, 32, arrays_of_mxfp4(w, scales, s)}, s);
+  if (is_ours(x, s))
+    if (const auto ours = product(x, packed(w, scales, biases, group_size, bits, mode, s), transpose, s)) return *ours;
   static const auto mlx = original(&quantized_matmul);
   return mlx(x, w, scales, biases, transpose, group_size, bits, mode, s);
 }
@@ -368,13 +409,15 @@ array dequantize(const array& w, const array& scales, const std::optional<array>
   });
 }
 
-// x @ w.T, where w is a parameter: multiplied as it lies.
+// x @ w.T or x @ w, where w is a parameter: multiplied as it lies.
 array matmul(const array& a, const array& b, StreamOrDevice device) {
   const Stream s = to_stream(device);
-  if (b.ndim() == 2 && is_ours(a, s) && is_ours(b, s) && is_transpose(b)) {
-    const array& w = b.inputs()[0];
-    if (!w.has_primitive() && w.flags().row_contiguous && a.shape(-1) == w.shape(1) && w.shape(0) == b.shape(1))
-      return Linear::make(a, {w.shape(0), 0, 0, {w}}, s);
+  if (is_ours(a, s) && is_ours(b, s) && b.ndim() >= 2) {
+    const bool transpose = is_transpose(b);
+    const auto matrix = plain(transpose ? b.inputs()[0] : b, a, s);
+    // For float32, MLX's other products need no cast, and come to `blas.cpp`.
+    if (matrix && ((transpose && b.ndim() == 2) || matrix->format() != Format::f32))
+      if (const auto ours = product(a, matrix, transpose, s)) return *ours;
   }
   static const auto mlx = original(&matmul);
   return mlx(a, b, s);
@@ -433,16 +476,19 @@ array gather_qmm(const array& x, const array& w, const array& scales, const std:
                  std::optional<int> bits, const std::string& mode, const std::optional<array>& global_scale, bool sorted,
                  StreamOrDevice device) {
   const Stream s = to_stream(device);
-  const int b = bits.value_or(4), g = group_size.value_or(64);
-  if (is_ours(x, s) && transpose && rhs && !lhs && w.ndim() == 3 && x.ndim() >= 2)
+  if (is_ours(x, s) && transpose && rhs && !lhs && w.ndim() == 3 && x.ndim() >= 2) {
     if (const Blocks blocks = checked_blocks(w, x.shape(-1), mode); blocks != Blocks::none)
-      return experts(x, *rhs, w.shape(1), 0, 0, {in_order(w, s)}, s, blocks);
-  if (is_ours(x, s) && transpose && rhs && !lhs && !global_scale && w.ndim() == 3 && x.ndim() >= 2 &&
-      can_unpack(x, w, scales, biases, g, b, mode))
-    return experts(x, *rhs, w.shape(1), b, g, {in_order(w, s), in_order(scales, s), in_order(*biases, s)}, s);
-  if (is_ours(x, s) && transpose && rhs && !lhs && !global_scale && w.ndim() == 3 && x.ndim() >= 2 &&
-      is_mxfp4(x, w, scales, biases, group_size, bits, mode))
-    return experts(x, *rhs, w.shape(1), 4, 32, arrays_of_mxfp4(w, scales, s), s);
+      return experts(x, *rhs, {w.shape(1), 0, 0, {in_order(w, s)}, blocks}, s);
+    const auto stack = packed(w, scales, biases, group_size, bits, mode, s);
+    if (stack && stack->columns() == x.shape(-1)) {
+      if (!global_scale) return experts(x, *rhs, *stack, s);
+      // Each expert's largest weight: it was stored as the largest value of E2M1 times the largest scale of E4M3.
+      if (mode == "nvfp4" && global_scale->shape() == Shape{w.shape(0)}) {
+        const array unscaled = experts(x, *rhs, *stack, s), factors = divide(take(*global_scale, *rhs, s), array(6.0f * 448), s);
+        return astype(multiply(unscaled, expand_dims(factors, {-2, -1}, s), s), unscaled.dtype(), s);
+      }
+    }
+  }
   static const auto mlx = original(&gather_qmm);
   return mlx(x, w, scales, biases, lhs, rhs, transpose, group_size, bits, mode, global_scale, sorted, s);
 }
@@ -450,12 +496,8 @@ array gather_qmm(const array& x, const array& w, const array& scales, const std:
 // x with the transposes of a stack of parameters: experts that are not packed.
 array gather_mm(array a, array b, std::optional<array> lhs, std::optional<array> rhs, bool sorted, StreamOrDevice device) {
   const Stream s = to_stream(device);
-  if (is_ours(a, s) && is_ours(b, s) && rhs && !lhs && a.ndim() >= 2 && b.ndim() == 3 && is_transpose(b)) {
-    const array& w = b.inputs()[0];
-    if (!w.has_primitive() && w.flags().row_contiguous && w.ndim() == 3 && w.shape(0) == b.shape(0) &&
-        w.shape(1) == b.shape(2) && w.shape(2) == b.shape(1) && a.shape(-1) == w.shape(2))
-      return experts(a, *rhs, w.shape(1), 0, 0, {w}, s);
-  }
+  if (is_ours(a, s) && is_ours(b, s) && rhs && !lhs && a.ndim() >= 2 && b.ndim() == 3 && is_transpose(b))
+    if (const auto stack = plain(b.inputs()[0], a, s); stack && stack->columns() == a.shape(-1)) return experts(a, *rhs, *stack, s);
   static const auto mlx = original(&gather_mm);
   return mlx(a, b, lhs, rhs, sorted, s);
 }

@@ -144,8 +144,9 @@ inline Floats exp(Floats x) {
 
 // ---- number formats ----------------------------------------------------------------------------------------------
 // `fp4_scale`: a scale of MXFP4, 2^(byte - 127). It is read as half of that, because MXFP4_VALUES are doubled.
-enum class Format : uint8_t { f32, bf16, f16, fp4_scale };
-constexpr int bytes(Format f) { return f == Format::f32 ? 4 : f == Format::fp4_scale ? 1 : 2; }
+// `small_float_scale`: a scale of MXFP8 or NVFP4. Only `small_floats.h` reads it.
+enum class Format : uint8_t { f32, bf16, f16, fp4_scale, small_float_scale };
+constexpr int bytes(Format f) { return f == Format::f32 ? 4 : f == Format::bf16 || f == Format::f16 ? 2 : 1; }
 
 template <Format F>
 inline Floats widen(const char* from) {

@@ -22,6 +22,8 @@ struct Weights {
 
   // MLX's MXFP4: the integers are indices into MXFP4_VALUES. It has no biases, so `biases` are the scales again.
   bool is_fp4() const { return format == Format::fp4_scale; }
+  // MLX's MXFP8 and NVFP4: the values are floats of 8 or 4 bits. They have no biases either.
+  bool has_small_floats() const { return format == Format::small_float_scale; }
   int groups() const { return bits ? columns / group : 0; }
   // The same matrix from row `first` on.
   Weights from(int first) const {

@@ -86,6 +86,11 @@ static void test_every_half_precision_number() {
   }
 }
 
+static double e4m3(uint8_t bits) {
+  const int exponent = bits >> 3 & 15, mantissa = bits & 7;
+  return (bits >> 7 ? -1 : 1) * (exponent ? std::ldexp(8 + mantissa, exponent - 10) : std::ldexp(mantissa, -9));
+}
+
 // Weights as MLX stores them, and the values that they stand for.
 struct Stored {
   std::vector<char> values, scales, biases;
@@ -105,7 +110,8 @@ struct Stored {
         const uint32_t q = (i < 2 * group ? 0u - (i < group) : random_bits()) & ((1u << bits) - 1);  // the extremes first
         for (int b = 0; b < bits; ++b) values[(i * bits + b) / 8] |= (char)((q >> b & 1) << (i * bits + b) % 8);
         const double fp4[] = {0, 0.5, 1, 1.5, 2, 3, 4, 6};
-        meant[i] = weights.is_fp4() ? (q & 8 ? -1 : 1) * fp4[q & 7] * scale[i / group] : q * scale[i / group] + bias[i / group];
+        if (!weights.is_fp4() && !weights.has_small_floats()) meant[i] = q * scale[i / group] + bias[i / group];
+        else meant[i] = (bits == 8 ? e4m3(q) : (q & 8 ? -1 : 1) * fp4[q & 7]) * scale[i / group];
       }
     }
     weights.values = values.data(), weights.scales = scales.data(), weights.biases = (weights.is_fp4() ? scales : biases).data();
@@ -121,7 +127,11 @@ struct Stored {
         std::memcpy(&stored[4 * i], &random[i], 4), meant[i] = random[i];
         continue;
       }
-      if (weights.is_fp4()) {
+      if (weights.has_small_floats() && weights.bits == 4) {
+        stored[i] = (char)(random_bits() % 80), meant[i] = e4m3(stored[i]);
+        continue;
+      }
+      if (weights.is_fp4() || weights.has_small_floats()) {
         stored[i] = (char)(126 + random_bits() % 3), meant[i] = std::ldexp(1, (uint8_t)stored[i] - 127);
         continue;
       }
@@ -162,14 +172,31 @@ static void test_many(const std::string& name, const Weights& w, const std::vect
     for (bool is_extreme : {false, true}) test_many(name, w, meant, narrow_inputs(x.size(), is_extreme), true);
 }
 
+static void test_untransposed(const std::string& name, const Stored& w, int count) {
+  const int rows = w.weights.rows, columns = w.weights.columns;
+  const std::vector<float> x = normal((size_t)count * rows);
+  std::vector<const float*> inputs;
+  std::vector<double> expected((size_t)count * columns);
+  for (int m = 0; m < count; ++m) {
+    inputs.push_back(&x[(size_t)m * rows]);
+    for (size_t i = 0; i < w.meant.size(); ++i) expected[m * columns + i % columns] += inputs[m][i / columns] * w.meant[i];
+  }
+  std::vector<float> out(expected.size());
+  multiply_untransposed(w.weights, inputs.data(), count, 0, columns, out.data());
+  compare("untransposed: " + name, out, expected);
+}
+
 static void test_products(int every) {
   int tried = 0;
   for (int bits : {0, 3, 4, 5, 8})
-    for (Format format : {Format::f32, Format::bf16, Format::f16, Format::fp4_scale})
-      for (int group : {32, 64, 128})
+    for (Format format : {Format::f32, Format::bf16, Format::f16, Format::fp4_scale, Format::small_float_scale})
+      for (int group : {16, 32, 64, 128})
         for (int rows : {1, 7, 75})
           for (int count : {1, 2, 3, 5, 7, 16, 17, 40}) {
-            if ((format == Format::fp4_scale && (bits != 4 || group != 32)) || tried++ % every) continue;
+            const bool exists = format == Format::small_float_scale ? (bits == 4 || bits == 8) && group == 4 * bits
+                                : format == Format::fp4_scale       ? bits == 4 && group == 32
+                                                                    : group >= 32;
+            if (!exists || tried++ % every) continue;
             const int columns = (rows > N ? 9 : 5) * group;  // a row ends in the middle of a register
             const Stored w(rows, columns, bits, group, format);
             const std::vector<float> x = normal((size_t)count * columns);
@@ -184,9 +211,10 @@ static void test_products(int every) {
               FewInputs few;
               few.prepare(w.weights, inputs.data(), count);
               few.multiply(w.weights, 0, rows, out.data(), rows);
-              expected.compare("few: " + name, out, bits == 4 || bits == 8);
+              expected.compare("few: " + name, out, (bits == 4 || bits == 8) && !w.weights.has_small_floats());
             }
             test_many(name, w.weights, w.meant, x);
+            if (count % 16 == 1) test_untransposed(name, w, count);
           }
 }
 

@@ -101,19 +101,59 @@ def quantized_matmul_of_other_inputs(inputs: Inputs, bits: int) -> Results:
     return results
 
 
-def mxfp4(inputs: Inputs) -> Results:
-    """The format of gpt-oss's experts. Each row has another scale."""
+def small_floats(inputs: Inputs, mode: str) -> Results:
+    """MXFP4, MXFP8 or NVFP4. Each row has another scale."""
     results: Results = {}
     for outputs, columns in ((1, 32), (7, 96), (75, 608)):
         weights = inputs.normal(3, outputs, columns) * 2.0 ** inputs.below(4, 3, outputs, 1)
-        values, scales = mx.quantize(weights, mode="mxfp4")
+        values, scales = mx.quantize(weights, mode=mode)
         mx.eval(values, scales)
         for rows in INPUT_ROWS:
             x, name = inputs.normal(rows, columns), f"{rows} rows of {columns}"
-            results[name] = mx.quantized_matmul(x, values[2], scales[2], mode="mxfp4")
+            results[name] = mx.quantized_matmul(x, values[2], scales[2], mode=mode)
             which = inputs.below(3, rows)
-            results[f"{name}, experts"] = mx.gather_qmm(x[:, None], values, scales, rhs_indices=which, mode="mxfp4")
-    results["bfloat16 inputs"] = mx.quantized_matmul(x.astype(mx.bfloat16), values[0], scales[0], mode="mxfp4")
+            results[f"{name}, experts"] = mx.gather_qmm(x[:, None], values, scales, rhs_indices=which, mode=mode)
+    results["bfloat16 inputs"] = mx.quantized_matmul(x.astype(mx.bfloat16), values[0], scales[0], mode=mode)
+    return results
+
+
+def experts_with_global_scales(inputs: Inputs) -> Results:
+    """MLX multiplies these only on a GPU."""
+    weights, which = inputs.normal(3, 75, 96) * mx.array([0.01, 1, 3])[:, None, None], inputs.below(3, 5, 2)
+    largest, x = mx.abs(weights).max(axis=(1, 2)), inputs.normal(5, 1, 1, 96)
+    each = [mx.quantize(weights[i], mode="nvfp4", global_scale=largest[i]) for i in range(3)]
+    if inputs.plain:
+        meant = [mx.dequantize(*each[i], mode="nvfp4", global_scale=largest[i], dtype=mx.float32) for i in range(3)]
+        return {"": x @ mx.stack(meant)[which].swapaxes(-1, -2)}
+    values, scales = (mx.stack(list(parts)) for parts in zip(*each, strict=True))
+    return {"": mx.gather_qmm(x, values, scales, rhs_indices=which, mode="nvfp4", global_scale=largest)}
+
+
+def matrix_per_head(inputs: Inputs, mode: str, bits: int = 0) -> Results:
+    """As in latent attention, which also multiplies without the transpose. `mode` may be a type of floats."""
+    results: Results = {}
+    for (outputs, columns), transpose in product(((64, 96), (288, 288)), (True, False)):
+        weights = inputs.normal(3, outputs, columns, dtype=FLOATS.get(mode, mx.bfloat16))
+        options = {"mode": mode, "bits": bits, "group_size": 32} if bits else {"mode": mode}
+        packed = [weights] if mode in FLOATS else mx.quantize(weights, **options)
+        mx.eval(packed)
+        for shape in ((1, 3, 1), (2, 3, 2), (2, 1, 20), (1, 200)):
+            x, name = inputs.normal(*shape, columns if transpose else outputs), f"{shape}, {outputs}, {transpose=}"
+            if mode in FLOATS:
+                results[name] = x @ (weights.swapaxes(-1, -2) if transpose else weights)
+            else:
+                results[name] = mx.quantized_matmul(x, *packed, transpose=transpose, **options)
+    return results
+
+
+def copies_into_row_order(inputs: Inputs) -> Results:
+    results: Results = {}
+    for kind, dtype in FLOATS.items():
+        results |= {f"{kind}, {name}": mx.contiguous(each) for name, each in layouts_of(inputs, 150, 130, dtype)}
+        fused = inputs.normal(2, 3, 70, 100, dtype=dtype)
+        results[f"{kind}, halves"] = mx.contiguous(fused[:, :, 35:])
+        results[f"{kind}, transposed halves"] = mx.contiguous(fused[..., 50:].swapaxes(-1, -2))
+    results["bytes"] = mx.contiguous(inputs.below(256, 150, 130).astype(mx.uint8).T).astype(mx.float32)
     return results
 
 
@@ -136,6 +176,8 @@ def matmul_with_parameters(inputs: Inputs, weights: str) -> Results:
     results["a batch"] = inputs.normal(2, 3, 5, 33) @ w.T
     results["no rows"] = mx.zeros((0, 33)) @ w.T
     results["a vector"] = inputs.normal(33) @ w.T
+    results["not transposed"] = inputs.normal(2, 5, 33) @ w
+    results["cast first"] = inputs.normal(5, 33) @ w.astype(mx.float32).T
     return results
 
 
@@ -427,7 +469,16 @@ def _cases() -> Iterator[tuple[str, Callable[[Inputs], Results]]]:
         for group in (32, 64, 128):
             yield f"quantized_matmul, {bits} bits, groups of {group}", partial(quantized_matmul, bits=bits, group=group)
         yield f"quantized_matmul of other inputs, {bits} bits", partial(quantized_matmul_of_other_inputs, bits=bits)
-    yield "quantized_matmul, 4 bits, MXFP4", mxfp4
+    yield "quantized_matmul, 4 bits, MXFP4", partial(small_floats, mode="mxfp4")
+    for mode in ("mxfp8", "nvfp4"):
+        yield f"quantized_matmul, {mode}", partial(small_floats, mode=mode)
+    yield "experts with global scales", experts_with_global_scales
+    for bits in (3, 4, 8):
+        yield f"quantized_matmul, {bits} bits, per head", partial(matrix_per_head, mode="affine", bits=bits)
+    yield "quantized_matmul, 4 bits, MXFP4, per head", partial(matrix_per_head, mode="mxfp4")
+    for mode in ("mxfp8", "nvfp4", "bfloat16", "float16"):
+        yield f"a matrix of {mode} per head", partial(matrix_per_head, mode=mode)
+    yield "copies into row order", copies_into_row_order
     for rows in INPUT_ROWS:
         yield f"matmul in any layout, {rows} rows", partial(matmul_in_any_layout, rows=rows)
     for dtype in FLOATS:

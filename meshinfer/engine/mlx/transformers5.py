@@ -1,0 +1,70 @@
+"""Checkpoints that transformers 5 has saved, in the form that mlx-lm reads.
+
+Most of mlx-lm's models know only the config and the tensors of their first publication. Some would refuse the new form. Others
+would take their default for a setting that has moved, such as the base of RoPE, and compute wrong tokens.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import mlx.core as mx
+
+WITH_OTHER_EXPERTS = ("qwen3_5_moe", "qwen3_vl_moe")
+"""The model types that need `earlier_experts`."""
+
+_QWEN_EXPERTS = {"num_experts": "num_local_experts"}
+_RENAMED = {"qwen3_moe": _QWEN_EXPERTS, "qwen3_vl_moe_text": _QWEN_EXPERTS, "gpt2": {"n_ctx": "n_positions"}}
+"""By model type: mlx-lm's names of settings, and those of transformers."""
+_GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
+_ONE_EXPERT = re.compile(r"(.+\.mlp)\.experts\.(\d+)\.(\w+_proj\.weight)")
+
+
+def earlier_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """`config` with the settings that mlx-lm looks for. Those that it has already stay."""
+    model_type, added = str(config.get("model_type")), dict[str, Any]()
+    rope: Any = config.get("rope_parameters")
+    if isinstance(rope, dict) and "rope_theta" in rope and "rope_theta" not in config:
+        is_scaled = rope.get("rope_type", rope.get("type", "default")) != "default"
+        added = {name: rope[name] for name in ("rope_theta", "partial_rotary_factor") if name in rope}
+        added["rope_scaling"] = dict(rope) if is_scaled else None
+    added |= {earlier: config[name] for earlier, name in _RENAMED.get(model_type, {}).items() if name in config}
+    if model_type == "qwen3_vl_moe_text":
+        added["norm_topk_prob"] = True
+    result = added | dict(config)
+    if model_type == "granitemoehybrid" and "layer_types" in config:
+        result["layer_types"] = [_GRANITE_LAYERS.get(kind, kind) for kind in config["layer_types"]]
+    if isinstance(text := config.get("text_config"), dict):
+        result["text_config"] = earlier_config(text)
+    return result
+
+
+def earlier_experts(model_type: str, weights: dict[str, mx.array]) -> dict[str, mx.array]:
+    """`weights` with the experts as the model's `sanitize` takes them, lazily."""
+    if model_type == "qwen3_5_moe":
+        return _stacked(weights)
+    return _transposed(weights) if model_type == "qwen3_vl_moe" else weights
+
+
+def _stacked(weights: dict[str, mx.array]) -> dict[str, mx.array]:
+    result: dict[str, mx.array] = {}
+    stacks: dict[str, dict[int, mx.array]] = {}
+    for name, array in weights.items():
+        if found := _ONE_EXPERT.fullmatch(name):
+            stacks.setdefault(f"{found[1]}.switch_mlp.{found[3]}", {})[int(found[2])] = array
+        else:
+            result[name] = array
+    return result | {name: mx.stack([own[index] for index in range(len(own))]) for name, own in stacks.items()}
+
+
+def _transposed(weights: dict[str, mx.array]) -> dict[str, mx.array]:
+    """The published experts are [experts, inputs, outputs]. transformers saves [experts, outputs, inputs]."""
+    result = dict(weights)
+    for name in (name for name in weights if name.endswith(".experts.gate_up_proj")):
+        pair = name, name.replace("gate_up_proj", "down_proj")
+        _, width, inner = weights[pair[1]].shape
+        if weights[name].shape[1:] == (2 * inner, width):
+            result |= {each: weights[each].swapaxes(1, 2) for each in pair}
+    return result
