@@ -26,7 +26,8 @@ from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import KNOWN, companions_among, not_in_mesh, suggested_model
 from meshinfer.models.sources.other_stores import FoundModel
 
-_Key, _Fact = TypeVar("_Key"), TypeVar("_Fact")
+_Key = TypeVar("_Key")
+_Fact = TypeVar("_Fact")
 
 CARD_SECONDS = 2.0
 """How long a list waits for the cards of models on other nodes."""

@@ -49,7 +49,10 @@ async def test_every_protocol_honours_a_sampling_option_or_refuses_it_by_name(tm
             assert server.backend.requests.pop().sampling == expected, path
             for name in ("mirostat", "tfs_z", "top_a", "dynatemp_range"):
                 refused = await server.http("POST", path, json=with_options(path, {name: 2}))
-                assert (refused.status_code, name in refused.text) == (400, True), path
+                is_ignored = path.startswith("/api/") and name in {"mirostat", "tfs_z"}  # as in Ollama
+                assert (refused.status_code, name in refused.text) == ((200, False) if is_ignored else (400, True)), (
+                    path
+                )
 
 
 async def test_ollama_also_takes_options_beside_the_messages(tmp_path: Path):

@@ -27,10 +27,10 @@ from meshinfer.text.conversation import text_of
 from meshinfer.text.go_template.execution import SHORT_CIRCUITS, Functions, execute
 from meshinfer.text.go_template.syntax import (
     GoControl,
+    GoNode,
     GoPath,
     GoPipeline,
     GoTemplateError,
-    Node,
     parse_go_template,
     paths_in,
 )
@@ -59,7 +59,7 @@ class GoChatTemplate:
             "json": go_json,
             "currentDate": lambda *_: f"{clock():%Y-%m-%d}",
             "yesterdayDate": lambda *_: f"{clock() - timedelta(days=1):%Y-%m-%d}",
-            "toTypeScriptType": lambda value: _fields(value).get("ToTypeScriptType", "any"),
+            "toTypeScriptType": _typescript_type,
         }
         try:
             self._tree = parse_go_template(source, (*self._functions, *SHORT_CIRCUITS))
@@ -118,7 +118,7 @@ class GoChatTemplate:
         return {"Think": thinks, "ThinkLevel": level, "IsThinkSet": self.thinks or asked is not None}
 
     def _in_exchanges(self, messages: Sequence[GoStruct], switches: _Object, steps: int) -> str:
-        exchanges = [dict.fromkeys(("System", "Prompt", "Response"), "")]
+        exchanges: list[dict[str, str]] = [dict.fromkeys(("System", "Prompt", "Response"), "")]
         for message in messages:
             name = {"system": "System", "user": "Prompt", "assistant": "Response"}.get(message.fields["Role"])
             last = exchanges[-1]
@@ -131,7 +131,7 @@ class GoChatTemplate:
         return "".join(execute(tree, {**data, **switches}, self._functions, steps) for tree, data in pairs)
 
 
-def _up_to_response(nodes: Sequence[Node]) -> tuple[tuple[Node, ...], bool]:
+def _up_to_response(nodes: Sequence[GoNode]) -> tuple[tuple[GoNode, ...], bool]:
     """The nodes up to and with the first one that prints `.Response`, and whether there is one."""
     for at, node in enumerate(nodes):
         if isinstance(node, GoControl):
@@ -212,8 +212,8 @@ def _struct(members: _Object, *omitted_if_empty: str) -> GoStruct:
     return GoStruct(fields, shown)
 
 
-def _fields(value: Any) -> _Object:
-    return value.fields if isinstance(value, GoStruct) else {}
+def _typescript_type(value: Any) -> str:
+    return value.fields.get("ToTypeScriptType", "any") if isinstance(value, GoStruct) else "any"
 
 
 def _object(value: Any) -> _Object:

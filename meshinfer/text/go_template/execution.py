@@ -12,9 +12,9 @@ from meshinfer.text.go_template.syntax import (
     GoConstant,
     GoControl,
     GoFunction,
+    GoNode,
     GoPipeline,
     GoTemplateError,
-    Node,
     Operand,
     Tree,
 )
@@ -47,7 +47,7 @@ class _Run:
         self._nodes(self._tree[name], dot)
         self._variables = outer
 
-    def _nodes(self, nodes: Sequence[Node], dot: Any) -> str:
+    def _nodes(self, nodes: Sequence[GoNode], dot: Any) -> str:
         """Returns `break` or `continue` if that has ended them."""
         self._steps -= 1 + len(nodes)
         if self._steps < 0:

@@ -55,13 +55,13 @@ class GoControl:
 
     keyword: str
     pipeline: GoPipeline | None = None
-    body: tuple[Node, ...] = ()
-    otherwise: tuple[Node, ...] = ()
+    body: tuple[GoNode, ...] = ()
+    otherwise: tuple[GoNode, ...] = ()
     name: str = ""
 
 
-Node = str | GoPipeline | GoControl
-Tree = dict[str, tuple[Node, ...]]
+GoNode = str | GoPipeline | GoControl
+Tree = dict[str, tuple[GoNode, ...]]
 """Templates by name. That of the main one is empty."""
 
 _SPACE = " \t\r\n"
@@ -87,7 +87,7 @@ def parse_go_template(source: str, functions: Collection[str]) -> Tree:
     return {**parser.defined, "": nodes}
 
 
-def paths_in(node: Node | Operand) -> Iterator[GoPath]:
+def paths_in(node: GoNode | Operand) -> Iterator[GoPath]:
     """All paths below a node, in the order of the source."""
     match node:
         case GoPath(start):
@@ -127,9 +127,9 @@ class _Parser:
         self._items, self._functions = items, functions
         self.defined: Tree = {}
 
-    def nodes(self) -> tuple[tuple[Node, ...], list[str]]:
+    def nodes(self) -> tuple[tuple[GoNode, ...], list[str]]:
         """The nodes up to an `else` or `end`, and the tokens of that action."""
-        nodes: list[Node] = []
+        nodes: list[GoNode] = []
         for item in self._items:
             match item:
                 case str():
@@ -150,7 +150,7 @@ class _Parser:
                     nodes.append(self._whole(item))
         return tuple(nodes), []
 
-    def _up_to_end(self) -> tuple[Node, ...]:
+    def _up_to_end(self) -> tuple[GoNode, ...]:
         nodes, end = self.nodes()
         if end != ["end"]:
             raise GoTemplateError("an end is missing")

@@ -101,6 +101,14 @@ def _printf(form: str, *values: Any) -> str:
     return _VERB.sub(written, form)
 
 
+def _equals_any(value: Any, *others: Any) -> bool:
+    return value in others
+
+
+def _length(value: Any) -> int:
+    return len(_bytes_of(value))
+
+
 def _index(value: Any, *keys: Any) -> Any:
     for key in keys:
         if isinstance(value, Mapping):
@@ -126,9 +134,9 @@ def _bytes_of(value: Any) -> Any:
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     **{name: getattr(operator, name) for name in ("ne", "lt", "le", "gt", "ge")},
-    "eq": lambda value, *others: value in others,
+    "eq": _equals_any,
     "not": operator.not_,
-    "len": lambda value: len(_bytes_of(value)),
+    "len": _length,
     "index": _index,
     "slice": _slice,
     "print": _print,

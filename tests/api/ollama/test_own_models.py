@@ -145,7 +145,7 @@ async def test_lists_have_the_pulled_name_and_chat_models_first(tmp_path: Path):
         ({"from": "/etc/model.gguf"}, "is a file"),
         ({"parameters": {"top_p": 2}}, "top_p"),
         ({"parameters": {"think": "much"}}, "think"),
-        ({"parameters": {"mirostat": 2}}, "mirostat"),
+        ({"parameters": {"top_a": 0.5}}, "top_a"),
         ({"modelfile": "FROM x\nPARAMETER top_p 2"}, "line 2"),
         ({"template": "{{ .Prompt }}"}, "template"),
         ({"quantize": "q4_K_M"}, "quantize"),
