@@ -7,7 +7,7 @@ the third digit changes no plan, and every node plans with the same numbers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 from meshinfer.base.ids import NodeId
@@ -21,6 +21,7 @@ from meshinfer.topology.link import Link
 from meshinfer.topology.speed import (
     LEAST_RATE,
     RECURRENCES,
+    KindSpeed,
     LinkSpeed,
     NodeSpeed,
     RecurrenceSpeed,
@@ -84,12 +85,11 @@ def assumed_speed(node: NodeCard) -> NodeSpeed:
 
 def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
     """Speed of `node` with the weight formats and the recurrences of `card`."""
-    measured = {each.kind: each.speed for each in node.speeds}
     if not has_speeds(node):
         speed = assumed_speed(node)
-        why = "its measured speed is implausible" if measured else "speed not measured yet"
+        why = "its measured speed is implausible" if node.speeds else "speed not measured yet"
         return NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
-    return _measured_rates(node, measured, card)
+    return _measured_rates(node, node.speeds, card)
 
 
 def has_device_speeds(node: NodeCard, device: Device) -> bool:
@@ -110,8 +110,7 @@ def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
     # Like the CPU kernels, llama.cpp computes with weights as they are stored, and has fused recurrences.
     with_kernels = replace(node, computes_float32=True, keeps_weights=True, speeds=())
     if device is not None and has_device_speeds(node, device):
-        measured = {each.kind: each.speed for each in device.speeds}
-        return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), measured, card)
+        return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), device.speeds, card)
     if device_id == CPU_DEVICE:
         like_mlx = node if node.is_cpu and node.keeps_weights else with_kernels  # the same cores, if those are measured
         return replace(node_rates(like_mlx, card), assumed="speed with llama.cpp not measured yet")
@@ -120,7 +119,8 @@ def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
     return NodeRates(layers, head, f"speed of {device_id} not measured yet")
 
 
-def _measured_rates(node: NodeCard, measured: Mapping[str, NodeSpeed], card: ModelCard) -> NodeRates:
+def _measured_rates(node: NodeCard, speeds: Collection[KindSpeed], card: ModelCard) -> NodeRates:
+    measured = {each.kind: each.speed for each in speeds}
     kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
     missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
     layers, head = (measured.get(kind) or _slowest(measured.values()) for kind in kinds)
@@ -128,7 +128,9 @@ def _measured_rates(node: NodeCard, measured: Mapping[str, NodeSpeed], card: Mod
     assumed = "" if has_all else "speed of recurrent layers not measured"
     assumed = f"speed with {' and '.join(missing)} not measured, taken from its slowest format" if missing else assumed
     # Measured speeds exclude the effect of other programs, which `slowdown` adds.
-    return NodeRates(_rounded(layers, node.slowdown), _rounded(head, node.slowdown), assumed)
+    of_model = (slow.factor for each in speeds for slow in each.slow_models if slow.digest == card.digest)
+    slowdown = node.slowdown * max(of_model, default=1.0)
+    return NodeRates(_rounded(layers, slowdown), _rounded(head, slowdown), assumed)
 
 
 def with_recurrences(

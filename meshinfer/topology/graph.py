@@ -16,7 +16,7 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import Device
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
 from meshinfer.topology.placement import DEFAULT_ENGINE
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
 
 def quantise(value: float) -> float:
@@ -134,7 +134,7 @@ class Topology:
                     card.blocked,
                     tuple((model.model_id, model.digest) for model in card.models),
                     tuple((seat.instance_id, seat.epoch, seat.seat_index, seat.state) for seat in card.seats),
-                    tuple((each.kind, *_quantised(each.speed)) for each in card.speeds),
+                    tuple(map(_speed_facts, card.speeds)),
                     card.slowdown,
                     card.mlx_channels,
                     *(
@@ -226,10 +226,15 @@ def _device_to_json(card: NodeCard, device: Device) -> dict[str, Any]:
     }
 
 
+def _speed_facts(measured: KindSpeed) -> tuple[object, ...]:
+    slow = ((each.digest, each.factor) for each in measured.slow_models)
+    return (measured.kind, *_quantised(measured.speed), *slow)
+
+
 def _device_facts(card: NodeCard) -> list[object]:
     """What a plan depends on for llama.cpp. Nothing on a node without it."""
     facts: list[object] = [(each.pool, each.usable_bytes, card.free_bytes(each.pool)) for each in card.pools]
     for device in card.devices:
-        speeds = tuple((each.kind, *_quantised(each.speed)) for each in device.speeds)
+        speeds = tuple(map(_speed_facts, device.speeds))
         facts.append((device.device_id, device.pool, device.memory_bytes, speeds))
     return [*facts, quantise(card.disk_bytes_per_second)] if facts else []

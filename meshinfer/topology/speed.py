@@ -164,6 +164,17 @@ class NodeSpeed:
         }
 
 
+SLOW_MODELS_LIMIT = 8
+
+
+@dataclass(frozen=True, slots=True)
+class SlowModel:
+    """A model whose real steps take `factor` times as long as the speed of its format predicts."""
+
+    digest: Annotated[str, sized(1, 128)]
+    factor: Annotated[float, between(1, 1e4)]
+
+
 @dataclass(frozen=True, slots=True)
 class KindSpeed:
     """Measured speed of the node with weights of one format."""
@@ -171,6 +182,7 @@ class KindSpeed:
     kind: Annotated[str, sized(0, 128)]
     """Format of the weights, as in `ModelCard.weight_kind`: `float32`, `bfloat16`, `q4g32`, `q8g64`, …"""
     speed: NodeSpeed
+    slow_models: Annotated[tuple[SlowModel, ...], sized(0, SLOW_MODELS_LIMIT)] = ()
 
 
 FASTEST_DEVICE = (5e13, 5e16)

@@ -34,6 +34,7 @@ MAY_READ_IT = {
     "serving/caches/control.py": "order of clears and switches: a hybrid logical clock, as for a model's versions",
     "serving/machine/device_trials.py": "end of a GPU's ban, which outlives the agent",
     "serving/machine/facts.py": "age of a file",
+    "serving/machine/speed_probe.py": "age of a slow model's speed, which outlives the agent",
     "serving/pausing.py": "end of a pause, which outlives the agent and counts a suspend",
     "serving/placement/waiting.py": "the time since which a node is missing, in messages",
     "text/model.py": "chat templates that contain the date",

@@ -11,6 +11,8 @@ so that neither unplugging a laptop nor a restart repeats them. A kind of weight
 - after a failed probe, with a growing back-off.
 
 Of several measurements the best is kept. A disturbed one never replaces an undisturbed one.
+
+Models that have run far slower than their kind (`slow_models`) are kept with the measurements.
 """
 
 from __future__ import annotations
@@ -23,10 +25,12 @@ import msgspec
 
 from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.serving.machine.throttling import GREATEST_FACTOR, NEWS_RATIO
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.graph import quantise
 from meshinfer.topology.placement import DEFAULT_ENGINE
-from meshinfer.topology.speed import NodeSpeed, engine_kind
+from meshinfer.topology.speed import SLOW_MODELS_LIMIT, NodeSpeed, Rate, SlowModel, engine_kind
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind, SpeedReport, is_kind
 
 KINDS_LIMIT = 16
@@ -45,6 +49,8 @@ DISTURBED_AGAIN_SECONDS = (20.0, 60.0, 600.0, 3600.0)
 """Least pause after the first, the second and further probes of a disturbed kind. After these it is not repeated."""
 FAILED_AGAIN_SECONDS = (60.0, 600.0, 3600.0)
 """Back-off after the first, the second, and every further failure in a row."""
+SLOW_MODEL_SECONDS = 24 * 3600.0
+"""How long a model counts as slow without further steps. A node that loses its layers for that gets no other chance."""
 USUAL_KIND = "q4g64"
 """The kind of most converted models: measured if nothing suggests another, so that planners know every node's speed."""
 USUAL_GGUF_KIND = "q4_k"
@@ -84,6 +90,18 @@ def wanted_kinds(
 
 
 @dataclass(frozen=True, slots=True)
+class KeptModel:
+    """A model that has run far slower than its kind of weights."""
+
+    digest: Annotated[str, sized(1, 128)]
+    kind: Annotated[str, sized(0, 128)]
+    stream_bytes_per_second: Rate
+    """The rate of its kind that would explain its steps. Unlike a factor, it stays true when that kind is measured again."""
+    seen_at: Annotated[float, finite(0)]
+    """On the wall clock."""
+
+
+@dataclass(frozen=True, slots=True)
 class KeptSpeeds:
     """Measurements under one fingerprint."""
 
@@ -93,6 +111,7 @@ class KeptSpeeds:
     memory_ceiling_bytes: Annotated[int, at_least(0)] = 0
     """The engine got this much memory and was refused more; 0: it was refused nothing."""
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    slow_models: Annotated[tuple[KeptModel, ...], sized(0, SLOW_MODELS_LIMIT)] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +249,7 @@ class SpeedBook:
             present.memory_tried or memory is not None,
             memory.usable_bytes if memory and memory.stopped_by == "refused" else present.memory_ceiling_bytes,
             report.disk_bytes_per_second or present.disk_bytes_per_second,
+            present.slow_models,
         )
         self.machines.pop(self.fingerprint, None)
         self.machines[self.fingerprint] = kept
@@ -246,7 +266,41 @@ class SpeedBook:
 
     def speeds(self, applied: Callable[[str, NodeSpeed], NodeSpeed]) -> tuple[KindSpeed, ...]:
         """The speeds for the node's card, sorted by kind; `applied` corrects a number by what real runs measured."""
-        return tuple(KindSpeed(kind, applied(kind, measured.speed)) for kind, measured in sorted(self.by_kind.items()))
+        speeds = {kind: applied(kind, measured.speed) for kind, measured in sorted(self.by_kind.items())}
+        return tuple(KindSpeed(kind, speed, self._slower_than(kind, speed)) for kind, speed in speeds.items())
+
+    def slow_model(self, digest: str) -> KeptModel | None:
+        return next((each for each in self.present.slow_models if each.digest == digest), None)
+
+    def ran(self, digest: str, kind: str, factor: float, wall_time: float) -> None:
+        """Record that a model takes `factor` times as long as its measured `kind`; 1 if it is not slow."""
+        old, probed = self.slow_model(digest), self.by_kind[kind].speed
+        new = KeptModel(digest, kind, probed.slower(factor).stream_bytes_per_second, wall_time)
+        is_same = old is not None and (
+            1 / NEWS_RATIO < new.stream_bytes_per_second / old.stream_bytes_per_second < NEWS_RATIO
+            and wall_time < old.seen_at + SLOW_MODEL_SECONDS / 24
+        )
+        if not is_same:  # each change is gossiped and saved
+            others = [each for each in self.present.slow_models if each is not old]
+            self._set_slow_models([*others, new] if factor > 1 else others)
+
+    def expire_slow_models(self, wall_time: float) -> None:
+        """Drop those that no step has confirmed for long."""
+        kept = self.present.slow_models
+        self._set_slow_models([each for each in kept if abs(wall_time - each.seen_at) < SLOW_MODEL_SECONDS])
+
+    def _set_slow_models(self, models: list[KeptModel]) -> None:
+        if (kept := tuple(models[-SLOW_MODELS_LIMIT:])) != self.present.slow_models:
+            self.machines[self.fingerprint] = replace(self.present, slow_models=kept)
+
+    def _slower_than(self, kind: str, speed: NodeSpeed) -> tuple[SlowModel, ...]:
+        own = (each for each in self.present.slow_models if each.kind == kind)
+        factors = {each.digest: speed.stream_bytes_per_second / each.stream_bytes_per_second for each in own}
+        return tuple(
+            SlowModel(digest, quantise(min(factor, GREATEST_FACTOR)))
+            for digest, factor in factors.items()
+            if factor > NEWS_RATIO
+        )
 
 
 def is_disturbed(measured: MeasuredKind) -> bool:

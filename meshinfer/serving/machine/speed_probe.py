@@ -1,8 +1,8 @@
-"""Decides when this node measures its own speed: the driver around `speed_book`, `calibration` and `throttling`.
+"""Decides when this node measures its own speed: the driver around `speed_book`, `calibration`, `throttling` and `slow_models`.
 
     every 2 s ─► is a kind due, and are all runners idle? ─► probe process ─► speed book ─► speed.json, node card
                                                                  ╳ killed when a runner starts or gets work
-    heartbeats of runners ─► calibration, throttling ─────────────────────────────────────► node card
+    heartbeats of runners ─► calibration, throttling, slow models ────────────────────────► node card
 
 The node's card is first published without speeds, so that the agent's start waits for nothing. A probe never runs next
 to a working runner: each would slow the other down. A runner that starts ends it first (`probe_gate`), and one that gets
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,6 +32,7 @@ from meshinfer.planning.measured import assumed_speed, node_rates, with_recurren
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
+from meshinfer.serving.machine.slow_models import SlowModels
 from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, is_disturbed, without_load
 from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.machine.throttling import Throttling
@@ -93,6 +95,7 @@ class ProbePorts:
     """For a probe that may start next to runners: whether it has to end now."""
     load: Callable[[], float] = lambda: 0.0
     """Other programs' recent share of all cores."""
+    wall_time: Callable[[], float] = lambda: time.time()  # noqa: PLW0108 - simulations replace that function
 
 
 class SpeedProbe:
@@ -103,6 +106,7 @@ class SpeedProbe:
         self._probe_gate = probe_gate
         self._calibration = Calibration()
         self._throttling = Throttling()
+        self._slow_models = SlowModels()
         self._unmeasured: set[str] = set()
         """Kinds that have run here before any was measured."""
         self._steps: dict[SeatKey, int] = {}
@@ -116,6 +120,7 @@ class SpeedProbe:
         ports = self._ports
         book = await self._open_book()
         self._drop_implausible(book)
+        book.expire_slow_models(ports.wall_time())
         self._publish(book)
         if ceiling := book.present.memory_ceiling_bytes:
             ports.publish_memory(ceiling)
@@ -126,10 +131,13 @@ class SpeedProbe:
                 if book.look(await ports.in_thread(ports.fingerprint)):
                     log.info("this machine has changed; its speed is measured again unless it is known already")
                     self._drop_implausible(book)
-                    self._calibration, self._throttling = Calibration(), Throttling()
+                    self._calibration, self._throttling, self._slow_models = Calibration(), Throttling(), SlowModels()
                     self._published.clear()
                     self._publish(book)
+            slow_models = book.present.slow_models
             self._calibrate(book)
+            if book.present.slow_models != slow_models:
+                await ports.in_thread(partial(self._write, book.to_bytes()))
             wanted = await ports.wanted()
             due = book.due(wanted, trio.current_time(), ports.load())
             if due and self._may_start():
@@ -219,7 +227,7 @@ class SpeedProbe:
         running = self._ports.running()
         self._steps = {key: steps for key, steps in self._steps.items() if key in running}
         stepping = {key: each for key, each in running.items() if each[0].timed_steps > self._steps.get(key, 0)}
-        self._notice_throttling(book, stepping)
+        book.expire_slow_models(self._ports.wall_time())
         for key, (heartbeat, placement, card) in running.items():
             before = self._steps.get(key, 0)
             self._steps[key] = heartbeat.timed_steps
@@ -229,13 +237,32 @@ class SpeedProbe:
             is_alone = heartbeat.sessions == 1 and heartbeat.step_sessions < 1 + NEWS_SHARE
             if card is None or not is_alone or heartbeat.timed_steps <= before or is_rank:
                 continue
-            if self._ports.is_slowed():  # the load of other programs is on the card already, and would count twice
-                continue
             predicted = self._predicted_seconds(book, card, placement, key.seat_index, heartbeat)
             kind = engine_kind(card.weight_kind, self._ports.arithmetic)
-            steps = heartbeat.timed_steps - before
-            self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
+            if predicted > 0 and heartbeat.computing_seconds > 0:
+                self._notice_slow_model(book, card, kind, heartbeat.computing_seconds / predicted)
+            # The load of other programs is on the card already, and would count twice.
+            if not self._ports.is_slowed() and book.slow_model(card.digest) is None:
+                steps = heartbeat.timed_steps - before
+                self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
+        self._notice_throttling(book, stepping)
         self._publish(book)
+
+    def _notice_slow_model(self, book: SpeedBook, card: ModelCard, kind: str, ratio: float) -> None:
+        """Record how many times as long as predicted a step of the model has computed."""
+        own_card, is_known = self._ports.own_card, book.slow_model(card.digest) is not None
+        if self._ports.is_slowed():  # planners add the load of other programs
+            if own_card is None:
+                return
+            ratio /= own_card().slowdown
+        factor = self._slow_models.observe(card.digest, ratio, is_known_slow=is_known)
+        if factor is None:
+            return
+        book.ran(card.digest, kind, factor, self._ports.wall_time())
+        if factor > 1 and not is_known:
+            log.warning("%s runs %.0f times slower here than predicted; plans now expect that", card.model_id, factor)
+            self._calibration.forget(kind)  # they have taken its first steps for the machine's
+            self._throttling.forget()
 
     def _notice_throttling(
         self, book: SpeedBook, stepping: Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]
@@ -289,7 +316,7 @@ class SpeedProbe:
             before = self._published.get(new.kind)
             if before is None or _differ(before.stream_bytes_per_second, new.speed.stream_bytes_per_second):
                 self._published[new.kind] = new.speed
-        self._ports.publish_speeds(tuple(KindSpeed(new.kind, self._published[new.kind]) for new in speeds))
+        self._ports.publish_speeds(tuple(replace(new, speed=self._published[new.kind]) for new in speeds))
         self._ports.publish_disk(book.present.disk_bytes_per_second)
 
     def _calibrated(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:

@@ -17,7 +17,7 @@ from meshinfer.planning.measured import UNMEASURED_NODE, node_rates
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import LEAST_STEPS
-from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
+from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS, SLOW_MODEL_SECONDS
 from meshinfer.serving.machine.speed_probe import (
     FINGERPRINT_SECONDS,
     LOOK_SECONDS,
@@ -64,6 +64,7 @@ class Node:
         self.own_card: Callable[[], NodeCard] | None = None
         self.speed = SPEED
         self.load = 0.0
+        self.wall_time = 1e9
 
     async def ask(self, question: ProbeQuestion) -> SpeedReport:
         self.asked.append(question)
@@ -99,6 +100,7 @@ class Node:
             is_slowed=lambda: self.is_slowed,
             own_card=self.own_card,
             load=lambda: self.load,
+            wall_time=lambda: self.wall_time,
         )
         return SpeedProbe(ports, self.probe_gate)
 
@@ -300,7 +302,7 @@ async def test_the_load_of_other_programs_does_not_count_twice(node: Node, autoj
 
 
 async def test_a_few_steps_are_ignored(node: Node, autojump_clock) -> None:
-    await run_for(node, LOOK_SECONDS * (LEAST_STEPS // 10), 1.0)
+    await run_for(node, LOOK_SECONDS * (LEAST_STEPS // 10), 3 * step_seconds(CARD, 0, 8, SPEED, SPEED, False, 0))
     assert node.card == (KindSpeed("q4g64", SPEED),)
 
 
@@ -520,3 +522,49 @@ async def test_a_start_beside_a_busy_program_counts_its_load_once_and_is_correct
     node.load, node.speed = 0.0, SPEED
     await trio.sleep(10)
     assert node.card == (KindSpeed("q4g64", SPEED),)
+
+
+# --- slow models ----------------------------------------------------------------------------------
+
+
+async def compute_for(node: Node, seconds: float, slower: float) -> None:
+    """Report steps that take `slower` times as long as predicted, on both clocks."""
+    await step_for(node, seconds, 1, base=SPEED.slower(slower))
+
+
+def planned_slowness(node: Node, card: ModelCard = CARD) -> float:
+    rates = node_rates(node_card("a", speeds=node.card), card)
+    return SPEED.stream_bytes_per_second / rates.layers.stream_bytes_per_second
+
+
+async def test_a_slow_model_corrects_its_own_plans_only(measured: Node, autojump_clock, caplog) -> None:
+    await compute_for(measured, 200, 35)
+    measured.busy, measured.running = False, {}
+    await trio.sleep(KEPT_SECONDS[-1] + 60)
+    assert planned_slowness(measured) == pytest.approx(35, rel=0.1)
+    assert planned_slowness(measured, replace(CARD, digest="another")) == pytest.approx(1)
+    assert caplog.text.count("35 times slower here than predicted") == 1
+
+
+async def test_a_slow_model_stays_known_after_a_restart_for_a_day(node: Node, autojump_clock) -> None:
+    await live(node, 10)
+    await live(node, 10, lambda nursery: nursery.start_soon(compute_for, node, 8, 35))
+    node.running, node.card = {}, ()
+    await live(node, 1)
+    assert planned_slowness(node) == pytest.approx(35, rel=0.1)
+    node.wall_time += SLOW_MODEL_SECONDS
+    await live(node, 1)
+    assert planned_slowness(node) == pytest.approx(1)
+
+
+async def test_fast_steps_clear_a_slow_model(measured: Node, autojump_clock) -> None:
+    await compute_for(measured, 10, 35)
+    await compute_for(measured, 10, 1)
+    assert measured.card == (KindSpeed("q4g64", SPEED),)
+
+
+async def test_a_model_that_was_fast_is_not_blamed_for_a_hot_machine(measured: Node, autojump_clock) -> None:
+    await compute_for(measured, 10, 1)
+    await compute_for(measured, 10, 8)
+    assert measured.card[0].slow_models == ()
+    assert published_slowness(measured) == pytest.approx(8, rel=0.1)

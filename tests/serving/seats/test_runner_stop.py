@@ -13,6 +13,7 @@ import trio.testing
 
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.system.async_processes import start_child
+from meshinfer.wire.runner_control import NOTICES
 
 
 @pytest.mark.parametrize("at_once", [True, False])
@@ -37,6 +38,22 @@ async def test_last_errors_of_a_crashed_runner_are_logged(caplog: pytest.LogCapt
         await runner.listen(ignore)
 
     assert "ended with status 3\n[METAL] Command buffer execution failed" in caplog.text
+
+
+async def test_a_runners_notice_is_a_warning_of_the_agent(caplog: pytest.LogCaptureFixture) -> None:
+    script = f"import sys, time; print('noise', '{NOTICES}: it is slow', sep='\\n', file=sys.stderr); time.sleep(600)"
+    process, (stream,) = await start_child([sys.executable, "-Sc", script], sockets=1, stderr=subprocess.PIPE)
+    runner = RunnerProcess(process, stream)
+
+    async def ignore(_message: object) -> None: ...
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(runner.listen, ignore)
+        while not caplog.records:  # noqa: ASYNC110 - the log has no event
+            await trio.sleep(0.01)
+        await runner.stop(at_once=True)
+
+    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [("WARNING", "it is slow")]
 
 
 @pytest.mark.parametrize("at_once", [True, False])

@@ -1,0 +1,44 @@
+"""Notices a model whose steps take far longer on this machine than those of other models with its kind of weights. Pure.
+
+The probe runs a plain transformer, so it misses an operation of one model for which the engine has no fast kernel. Such a model
+is slow from its first step on, also in CPU time. One that has run at its predicted speed is never blamed: then the machine
+has changed, which is for `throttling`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median
+
+from meshinfer.serving.machine.calibration import GREATEST_FACTOR
+from meshinfer.serving.machine.throttling import BEGINS_AT, READINGS
+
+MODELS_LIMIT = 64
+
+
+class SlowModels:
+    """Compares the latest steps of each model with their prediction."""
+
+    def __init__(self) -> None:
+        self._ratios: dict[str, deque[float]] = {}
+        self._was_fast: set[str] = set()
+
+    def observe(self, digest: str, ratio: float, *, is_known_slow: bool) -> float | None:
+        """Record measured / predicted time of a step.
+
+        Returns:
+            The factor by which the model is slow; 1 if it is not. None if these steps do not tell.
+        """
+        ratios = self._ratios[digest] = self._ratios.pop(digest, deque(maxlen=READINGS))
+        ratios.append(ratio)
+        if len(self._ratios) > MODELS_LIMIT:
+            del self._ratios[oldest := next(iter(self._ratios))]
+            self._was_fast.discard(oldest)
+        if len(ratios) < READINGS:
+            return None
+        usual = median(ratios)
+        if usual < BEGINS_AT:
+            self._was_fast.add(digest)
+            return 1.0
+        # Calibration corrects smaller errors.
+        return usual if is_known_slow or (usual > GREATEST_FACTOR and digest not in self._was_fast) else None
