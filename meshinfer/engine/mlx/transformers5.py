@@ -27,9 +27,9 @@ def earlier_config(config: Mapping[str, Any]) -> dict[str, Any]:
     model_type, added = str(config.get("model_type")), dict[str, Any]()
     rope: Any = config.get("rope_parameters")
     if isinstance(rope, dict) and "rope_theta" in rope and "rope_theta" not in config:
-        is_scaled = rope.get("rope_type", rope.get("type", "default")) != "default"
+        kind = rope.get("rope_type", rope.get("type", "default"))
         added = {name: rope[name] for name in ("rope_theta", "partial_rotary_factor") if name in rope}
-        added["rope_scaling"] = dict(rope) if is_scaled else None
+        added["rope_scaling"] = None if kind == "default" else {"type": kind, **rope}  # Phi-3 knows only `type`
     added |= {earlier: config[name] for earlier, name in _RENAMED.get(model_type, {}).items() if name in config}
     if model_type == "qwen3_vl_moe_text":
         added["norm_topk_prob"] = True

@@ -60,6 +60,13 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
     "mistral4": ("Mistral4ForCausalLM", LATENT),
     "deepseek_v3": ("DeepseekV3ForCausalLM", LATENT),
     "glm4_moe_lite": ("Glm4MoeLiteForCausalLM", LATENT),
+    "llama": ("LlamaForCausalLM", SIZES | rope(
+        rope_type="llama3", rope_theta=50.0, factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_max_position_embeddings=16,
+    )),
+    "phi3": ("Phi3ForCausalLM", SIZES | {"original_max_position_embeddings": 256} | rope(
+        rope_type="longrope", short_factor=[2.0] * 32, long_factor=[2.0] * 32,
+    )),
+    "smollm3": ("SmolLM3ForCausalLM", SIZES),
     "mixtral": ("MixtralForCausalLM", EXPERTS),
     "gpt2": ("GPT2LMHeadModel", {"vocab_size": kit.VOCABULARY, "n_embd": 256, "n_layer": 2, "n_head": 4, "n_positions": 64}),
     "dbrx": ("DbrxForCausalLM", {
