@@ -219,7 +219,9 @@ class TextModel(TextSide):
         if self.call_format == INKLING:  # its prompt only states the effort
             return NO_EFFORT
         template, markers = self._template or self._tool_template, self.reasoning_markers
-        return find_switch(template, markers, self.structural_markers) if template and markers else ThinkingSwitch()
+        if template is None or markers is None:
+            return ThinkingSwitch()
+        return find_switch(template.render, markers, self.structural_markers)
 
     @cached_property
     def turn_markers(self) -> TurnMarkers:

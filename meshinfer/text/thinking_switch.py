@@ -5,15 +5,12 @@ Most templates read `enable_thinking` or `thinking`. The switch of another is fo
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshinfer.base.errors import BadInput
-
-if TYPE_CHECKING:
-    from meshinfer.text.chat_template import Template
 
 Messages = Sequence[Mapping[str, Any]]
 
@@ -59,14 +56,14 @@ _CANDIDATES = (
 _QUESTION = ({"role": "user", "content": "probe"},)
 
 
-def find_switch(template: Template, markers: tuple[str, str], structural: Sequence[str]) -> ThinkingSwitch:
-    """The first switch with which the template closes the reasoning, whatever effort a request names."""
+def find_switch(render: Callable[..., str], markers: tuple[str, str], structural: Sequence[str]) -> ThinkingSwitch:
+    """The first switch with which a template's `render` closes the reasoning, whatever effort a request names."""
 
     def closes(switch: ThinkingSwitch, effort: str) -> bool:
         given = {"enable_thinking": False, "thinking": False, "reasoning_effort": effort}
         messages, arguments = switch.applied(_QUESTION, given)
         with suppress(BadInput):
-            return ends_after_reasoning(template.render(messages, template_arguments=arguments), markers, structural)
+            return ends_after_reasoning(render(messages, template_arguments=arguments), markers, structural)
         return False
 
     return next((each for each in _CANDIDATES if closes(each, "low") and closes(each, "high")), ThinkingSwitch())
