@@ -82,7 +82,7 @@ class NextPlacements:
         # A request that names the placement itself ignores the back-off.
         backoffs = self._failures.rests(instance_id, now) if ask.placement is None else ()
         given_up = () if is_requested else self._failures.given_up(instance_id)
-        if given_up[1:]:  # the model is at fault, and further nodes would fetch it in vain
+        if len(given_up) > 1:  # the model is at fault, and further nodes would fetch it in vain
             raise _not_repeated(given_up[0])
         topology = self._this_node.mesh.topology().without(silent | {each.node_id for each in given_up})
         for each in {instance_id, *freed}:

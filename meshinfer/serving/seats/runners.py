@@ -233,7 +233,7 @@ class SeatRunners:
                 )
                 engine = placement.engine_of(placement.seats[key.seat_index])
                 await self.may_start.wait()
-                attempt = await self._new_attempt(key, placement, [path, *filter(None, [draft_path])])
+                attempt = await self._new_attempt(key, placement, [each for each in (path, draft_path) if each])
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
         except (MeshinferError, OSError) as error:
             code = error.code if isinstance(error, MeshinferError) else ""
