@@ -92,8 +92,13 @@ class CallFormat:
         return inner if "<" in inner or self.parser == "json_tools" else ""
 
     @property
+    def plain_start(self) -> str:
+        """The text that Granite 3.1 writes in place of its special token, unless the system message names that."""
+        return "<tool_call>" if self.start == "<|tool_call|>" else ""
+
+    @property
     def starts(self) -> tuple[str, ...]:
-        return tuple(filter(None, (self.start, self.bare_start.removesuffix('"'))))
+        return tuple(filter(None, (self.start, self.plain_start, self.bare_start.removesuffix('"'))))
 
     @property
     def tag_stems(self) -> tuple[str, ...]:
@@ -111,7 +116,7 @@ class CallFormat:
     @property
     def first_triggers(self) -> tuple[str, ...]:
         """The texts that may begin a call only if no visible text precedes them."""
-        return ("{", "[") if self.is_first or self.parser in ("json_tools", "pythonic") else ()
+        return ("{", "[") if self.is_first or self.plain_start or self.parser in ("json_tools", "pythonic") else ()
 
     def in_order(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Arguments, or their schemas, in the order in which the model writes them."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from meshinfer.text.encoding import without_lone_surrogates
@@ -171,6 +171,8 @@ class CallScanner:
         form, start = self._form, cursor.position
         try:
             self._is_marked = has_python_tag if form.is_first else (yield from cursor.markup(form.start))
+            if not self._is_marked and form.plain_start and (yield from cursor.markup(form.plain_start)):
+                self._is_marked, self._form = True, replace(form, end=form.plain_start.replace("<", "</"))
             if not self._is_marked and (yield from self._misspelt_tag("<")):
                 start = cursor.position
             if (yield from cursor.ahead(self._sees_python())):

@@ -217,3 +217,13 @@ def test_the_end_of_a_message_does_not_end_a_completion_in_channels() -> None:
     tokenizer.add_special_tokens(list(MUSE))
     ends = [tokenizer.get_vocab()[name] for name in ("<|eom|>", "<|im_end|>")]
     assert TextModel(tokenizer, None, {}, ends, None, "secret").stop_token_ids == (ends[1],)
+
+
+@pytest.mark.parametrize("around", ["<|tool_call|>{}", "<tool_call>{}", "<tool_call>\n{}\n</tool_call>", "{}"])
+def test_granite_may_spell_or_omit_its_marker(around: str) -> None:
+    model = model_of("<|tool_call|>", "<|tool_call|>")
+    calls = [{"text": "a"}, {"-n": 2}]
+    listed = json.dumps([{"arguments": each, "name": NAME} for each in calls])
+    assert read(model, around.format(listed)) == ("", "", calls)
+    for text in ("The tag <tool_call> begins a call.", '[{"name": "Ada"}]'):
+        assert read(model, text) == ("", text, [])
