@@ -71,6 +71,7 @@ def first_card(
         runs_embedders=True,
         salts_cache=True,
         runs_hybrid_gguf=True,
+        translates_gguf=True,
         helps=() if settings.shared_prefill else None,
         idle_ram_bytes=_offered_ram_bytes(settings) if machine.is_discrete else 0,
         load=0.0,

@@ -22,6 +22,10 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
 TOKENS = 1024
+FIRST_WORD = 300
+"""Before it are the special tokens and the bytes."""
+WINDOW = 64
+"""Longer than the tests' texts, because the sliding windows of Ollama 0.24 have one token too many."""
 CORPUS = [*(inspect.getsource(difflib) + inspect.getsource(textwrap)).splitlines(keepends=True), "12345 678 90\n" * 99]
 
 _ENDINGS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
@@ -130,12 +134,14 @@ EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 
 DELTA_NET = {
     "linear_key_head_dim": 64, "linear_value_head_dim": 64, "linear_num_key_heads": 2, "linear_num_value_heads": 4,
 }  # fmt: skip
+EQUAL_HEADS = {"linear_num_key_heads": 4}
+"""Ollama 0.24 pairs the heads of an imported Qwen3-Next wrongly if there are fewer."""
 HYBRID = text(**DELTA_NET, **rope(1e7, partial_rotary_factor=0.25, mrope_section=[3, 3, 2], mrope_interleaved=True))
 SHARED_EXPERT = EXPERTS | {"shared_expert_intermediate_size": 256}
-GEMMA3 = text(7, sliding_window=8, query_pre_attn_scalar=64)
+GEMMA3 = text(7, sliding_window=WINDOW, query_pre_attn_scalar=64)
 GEMMA4 = text(
     global_head_dim=128,
-    sliding_window=8,
+    sliding_window=WINDOW,
     layer_types=["sliding_attention", "full_attention"] * 2,
     hidden_size_per_layer_input=0,
     final_logit_softcapping=30.0,
@@ -144,6 +150,7 @@ GEMMA4_EYE = EYE | {"num_key_value_heads": 2, "head_dim": 32}
 QWEN3_VL = text(head_dim=128, **rope(5e6, mrope_section=[24, 20, 20], mrope_interleaved=True))
 YARN = {"rope_type": "yarn", "beta_fast": 32.0, "beta_slow": 1.0, "original_max_position_embeddings": 256}
 MINISTRAL = text(**rope(1e6, **YARN, factor=16.0, mscale=1.0, mscale_all_dim=1.0, llama_4_scaling_beta=0.1))
+DROPPED_SETTINGS = ("norm_topk_prob", "global_head_dim", "first_k_dense_replace", "hybrid_override_pattern")
 
 FAMILIES: dict[str, tuple[str, Vocabulary, dict[str, Any]]] = {
     "llama": ("LlamaForCausalLM", LLAMA_WORDS, text(**rope(5e5))),
@@ -158,11 +165,14 @@ FAMILIES: dict[str, tuple[str, Vocabulary, dict[str, Any]]] = {
         QWEN_WORDS._replace(kind=QWEN35),
         {"text_config": HYBRID | SHARED_EXPERT, "vision_config": QWEN_EYE},
     ),
-    "qwen3next": ("Qwen3NextForCausalLM", QWEN_WORDS, text(**DELTA_NET, **SHARED_EXPERT, **rope(1e7))),
+    "qwen3next": ("Qwen3NextForCausalLM", QWEN_WORDS, text(**DELTA_NET | EQUAL_HEADS, **SHARED_EXPERT, **rope(1e7))),
     "qwen25vl": (
         "Qwen2_5_VLForConditionalGeneration",
         QWEN_WORDS,
-        {"text_config": text(**rope(1e6, mrope_section=[8, 12, 12])), "vision_config": QWEN_EYE},
+        {
+            "text_config": text(head_dim=128, num_attention_heads=2, **rope(1e6, mrope_section=[16, 24, 24])),
+            "vision_config": QWEN_EYE | {"in_chans": 3},
+        },
     ),
     "qwen3vl": (
         "Qwen3VLForConditionalGeneration",
@@ -172,9 +182,9 @@ FAMILIES: dict[str, tuple[str, Vocabulary, dict[str, Any]]] = {
     "qwen3vlmoe": (
         "Qwen3VLMoeForConditionalGeneration",
         QWEN_WORDS,
-        {"text_config": QWEN3_VL | EXPERTS, "vision_config": QWEN_EYE | {"deepstack_visual_indexes": [0]}},
+        {"text_config": QWEN3_VL | EXPERTS | {"norm_topk_prob": True}, "vision_config": QWEN_EYE | {"deepstack_visual_indexes": [0]}},
     ),
-    "gemma2": ("Gemma2ForCausalLM", GEMMA_WORDS, text(sliding_window=8, query_pre_attn_scalar=64)),
+    "gemma2": ("Gemma2ForCausalLM", GEMMA_WORDS, text(sliding_window=WINDOW, query_pre_attn_scalar=64)),
     "gemma3text": ("Gemma3ForCausalLM", GEMMA_WORDS, GEMMA3),
     "gemma3": (
         "Gemma3ForConditionalGeneration",
@@ -208,14 +218,14 @@ FAMILIES: dict[str, tuple[str, Vocabulary, dict[str, Any]]] = {
     "mistral_small": (
         "Mistral3ForConditionalGeneration",
         MISTRAL_WORDS,
-        {"text_config": text(**rope(1e9), sliding_window=None), "vision_config": EYE | {"image_size": 56}},
+        {"text_config": text(**rope(1e9, factor=1.0), sliding_window=None), "vision_config": EYE | {"image_size": 56}},
     ),
     "gptoss": (
         "GptOssForCausalLM",
         HARMONY_WORDS,
-        text(num_local_experts=4, num_experts_per_tok=2, sliding_window=8, **rope(1.5e5, **YARN, factor=16.0)),
+        text(num_local_experts=4, num_experts_per_tok=2, sliding_window=WINDOW, **rope(1.5e5, **YARN, factor=16.0)),
     ),
-    "olmo3": ("Olmo3ForCausalLM", QWEN_WORDS._replace(kind=LLAMA3), text(8, sliding_window=8)),
+    "olmo3": ("Olmo3ForCausalLM", QWEN_WORDS._replace(kind=LLAMA3), text(8, sliding_window=WINDOW)),
     "lfm2": (
         "Lfm2ForCausalLM",
         QWEN_WORDS._replace(kind=LLAMA3),
@@ -225,7 +235,15 @@ FAMILIES: dict[str, tuple[str, Vocabulary, dict[str, Any]]] = {
         "Glm4MoeLiteForCausalLM",
         QWEN_WORDS._replace(kind=LLAMA3),
         text(num_key_value_heads=4, n_routed_experts=4, num_experts_per_tok=2, moe_intermediate_size=256)
-        | {"q_lora_rank": 64, "kv_lora_rank": 64, "qk_nope_head_dim": 64, "qk_rope_head_dim": 64, "v_head_dim": 128},
+        | {"q_lora_rank": 64, "kv_lora_rank": 64, "qk_nope_head_dim": 64, "qk_rope_head_dim": 64, "v_head_dim": 128}
+        | {"first_k_dense_replace": 1},
+    ),
+    "nemotron": (
+        "NemotronHForCausalLM",
+        QWEN_WORDS,
+        {key: value for key, value in text().items() if key != "num_hidden_layers"}
+        | {"hybrid_override_pattern": "ME*E", "mamba_num_heads": 8, "mamba_head_dim": 64, "n_groups": 2}
+        | {"n_routed_experts": 4, "moe_intermediate_size": 256, "moe_shared_expert_intermediate_size": 256},
     ),
 }  # fmt: skip
 
@@ -238,22 +256,27 @@ def save(family: str, directory: Path) -> None:
     for name, weight in model.named_parameters():  # the default ones are so small that no layer would change a token
         if "embed_tokens" in name:
             weight.normal_(std=0.05)
+        elif name.endswith("model.norm.weight"):  # or a model with a tied embedding repeats its last token
+            weight.normal_(std=3)
         elif weight.ndim > 1:
             weight.normal_(std=weight.shape[-1] ** -0.5)
         else:
             weight.add_(torch.randn_like(weight), alpha=0.2)
-    model.to(torch.bfloat16).save_pretrained(directory)
+    model.get_output_embeddings().weight[:FIRST_WORD] *= 0.1  # Ollama reports no token that is a part of a character
+    # With bfloat16, Ollama rounds activations so much that random layers choose other experts.
+    model.to(torch.float16).save_pretrained(directory)
     save_tokenizer(words, directory)
-    as_published(family, directory)
+    as_published(family, settings.get("text_config", settings), directory)
 
 
-def as_published(family: str, directory: Path) -> None:
+def as_published(family: str, given: dict[str, Any], directory: Path) -> None:
     """Add what the makers' files have, and Ollama reads: the settings of transformers 4, an MTP head, and MXFP4."""
     config, weights = json.loads((directory / "config.json").read_bytes()), load_file(directory / "model.safetensors")
     own = config.get("text_config", config)
     scaling = own.get("rope_parameters", {})
     own["rope_theta"] = scaling.get("full_attention", scaling).get("rope_theta")
     own["num_experts"] = own.get("num_experts") or own.get("num_local_experts")
+    own |= {key: value for key, value in given.items() if key in DROPPED_SETTINGS}
     if family in ("gemma3", "qwen25vl"):
         config = own | config
     if "mrope_section" in scaling and not family.startswith("qwen35"):
@@ -265,8 +288,14 @@ def as_published(family: str, directory: Path) -> None:
             "image_std": [0.5] * 3,
         }
         (directory / "preprocessor_config.json").write_text(json.dumps(sizes), encoding="utf-8")
+    if family == "gemma3":
+        weights = {name.replace("vision_tower.", "vision_tower.vision_model."): each for name, each in weights.items()}
+    if family == "qwen3vlmoe":
+        weights |= {name: each.mT.contiguous() for name, each in weights.items() if ".experts." in name}
     if family.startswith("qwen35"):
-        weights["mtp.fc.weight"] = torch.zeros(256, 512, dtype=torch.bfloat16)
+        weights["mtp.fc.weight"] = torch.zeros(256, 512, dtype=torch.float16)
+    if family == "nemotron":
+        config["num_hidden_layers"] = len(config["hybrid_override_pattern"])
     if family == "gptoss":
         config |= {"experts_per_token": 2, "initial_context_length": 256, "rope_scaling": scaling}
         for name in [name for name in weights if name.endswith("_proj")]:

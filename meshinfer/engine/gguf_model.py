@@ -1,33 +1,37 @@
 """The jobs for a model in GGUF format, which both engines may run: its derived files, and one card for all engines.
 
-Neither needs llama.cpp, and their results are the same with or without it. MLX is loaded only for a model that it runs.
+Neither needs llama.cpp, which only refuses some models earlier. MLX is loaded only for a model that it runs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from meshinfer.base.errors import BadInput
+from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama import describe as llama
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import read_json, write_json
-from meshinfer.models.formats.extras import LLAMA
-from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_stored_weights
-from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.extras import LLAMA, installed_extras
+from meshinfer.models.formats.filenames import CONFIG, GGUF_VOCABULARY, PROJECTOR, is_stored_weights
+from meshinfer.models.formats.gguf import NEEDS_LLAMA, GgufHeader, read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_architectures import gguf_pooling, llama_refusal
 from meshinfer.models.formats.gguf_mlx import BLOCKS, is_hybrid, mlx_config, mlx_refusal
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
 from meshinfer.planning.model_card import HYBRID_MLX, EngineCard, ModelCard
-from meshinfer.text.gguf.files import NEEDS_LLAMA, write_text_files
+from meshinfer.text.gguf.files import write_text_files
+from meshinfer.text.gguf.llama_tokenizer import check_vocabulary
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.placement import DEFAULT_ENGINE
+
+_VISION = ("v.", "vision_tower.", "model.vision_tower.")
 
 
 def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tuple[str, ...]]:
@@ -50,13 +54,46 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
     notes = write_text_files(header, directory)
     # The digest covers the config, so a hybrid keeps that of earlier releases. MLX then takes its settings from the header.
     write_json(directory / CONFIG, _llama_config(card) if needs_llama or is_hybrid(header) else mlx_config(header))
+    if LLAMA in installed_extras():
+        with suppress(MissingExtra):
+            _check_with_llama(files[0].name, header, directory, runs_there=needs_llama)
+    if any(tensor.name.startswith(_VISION) for tensor in header.hidden):
+        notes = (*notes, "The model takes text only: its vision encoder is in a form that only Ollama reads.")
     weight_bytes = card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED)
     return LLAMA if needs_llama else _tokenizers_extra(directory), weight_bytes, () if card.embedder else notes
+
+
+def _check_with_llama(name: str, header: GgufHeader, directory: Path, *, runs_there: bool) -> None:
+    """Refuse what would fail at the first request. Ollama's converter writes files that only its own engine loads."""
+    try:
+        if header.metadata.get("tokenizer.ggml.model") == "gpt2" and _tokenizers_extra(directory):
+            check_vocabulary(directory / GGUF_VOCABULARY)
+        if runs_there and header.has_translated_layers:
+            from meshinfer.engine.llama.graph_check import check_loads  # noqa: PLC0415 - loads llama.cpp
+
+            check_loads(header)
+    except CorruptModel as error:
+        raise BadInput(f"{name} cannot run: {error.what}", do="choose another model") from error
 
 
 def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
     """As `Engine.describe`, for all engines that run the stored model. A stage gets the tensors that any of them needs."""
     header = read_model_header(stored_gguf(directory), vocabulary=False)
+    card, uses = _describe(header, directory, model_id, digest)
+    if header.stored:  # pieces go by the names in the files
+        names = {(each.file, each.offset): name for name, each in header.tensors.items()}
+        uses = {key: use for key, use in uses.items() if key[0] == PROJECTOR} | {
+            (each.file.name, name): uses.get(
+                (each.file.name, names.get((each.file, each.offset), "")), TensorUse(UNUSED)
+            )
+            for name, each in header.stored.tensors.items()
+        }
+    return replace(card, is_translated=header.has_translated_layers), uses
+
+
+def _describe(
+    header: GgufHeader, directory: Path, model_id: ModelId, digest: str
+) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
     config = read_json(directory / CONFIG)
     has_adapter = ADAPTER in config
     if not digest and (directory / PROJECTOR).exists():  # the KV cache of an image depends on it

@@ -204,6 +204,17 @@ def name_for_mlx(text: str, held: Collection[str]) -> str:
     return forms[0].model_id if is_open and forms[1].engines == LLAMA_ALONE else text
 
 
+def instead_of(name: str, architecture: str, size_bytes: int) -> str:
+    """What to do about a model of Ollama that cannot run: pull the known one of its name, or else of its architecture."""
+    named = models_named(name, (known.model_id for known in KNOWN))
+    related = [row["model_id"] for row in _LISTED if row.get("gguf", {}).get("architecture") == architecture]
+    candidates = (_BY_NAME[model_id.casefold()] for model_id in named or related)
+    if (known := min(candidates, key=lambda each: abs(each.size_bytes - size_bytes), default=None)) is None:
+        family = name.rpartition("/")[2].partition(":")[0]
+        return f"find another file of it with `meshinfer models search {family}`"
+    return f"take the catalogue's {'equivalent' if named else 'closest model'}: `meshinfer pull {known.alias}`"
+
+
 def about_form(alias: str, form_name: str) -> str:
     """The catalogue's line about a model in this form."""
     about = _BY_NAME[alias].about

@@ -25,6 +25,8 @@ def engines_of(card: ModelCard) -> Engines:
 
 def can_read(node: NodeCard, card: ModelCard) -> bool:
     """Whether the node's release knows the files of the model and its draft model. It does if the node has stored them."""
+    if not node.translates_gguf and any(each.is_translated for each in (card, card.draft) if each):
+        return False
     if card.embedder:
         return node.runs_embedders
     if card.model_type in IDEFICS_TYPES:

@@ -223,6 +223,8 @@ class ModelCard:
     """None if it takes no images."""
     embedder: EmbedderCard | None = None
     """None for a language model. `max_context_tokens` is the limit for one input."""
+    is_translated: bool = False
+    """Its GGUF file is in Ollama's dialect, so only nodes with `NodeCard.translates_gguf` run it."""
     file_type: Annotated[int, between(-1, 2**16)] = -1
     """`general.file_type` of a GGUF file: its mix of formats, such as Q4_K_M. -1: not known."""
 

@@ -204,6 +204,7 @@ class Cluster:
             stores_cache=True,
             salts_cache=True,
             runs_hybrid_gguf=True,
+            translates_gguf=True,
             helps=() if self._settings.get("shared_prefill", True) else None,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),

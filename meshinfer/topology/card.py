@@ -377,6 +377,8 @@ class NodeCard:
     speculates: bool | None = field(default=None, kw_only=True)
     """Its setting `speculative_decoding`. None: an earlier release, which ignores `Placement.auto_draft`, and gives a draft
     model the whole context."""
+    translates_gguf: bool = field(default=False, kw_only=True)
+    """It runs GGUF files in Ollama's dialect. Earlier releases fail on them, or compute wrongly."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

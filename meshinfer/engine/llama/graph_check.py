@@ -23,7 +23,7 @@ from meshinfer.engine.llama.cuts import EMBEDDING, HEAD, layer_count
 from meshinfer.engine.llama.devices import model_parameters
 from meshinfer.engine.llama.ggml import TENSOR_STRIDE, GgmlTensor
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook, embedding_lookup
-from meshinfer.engine.llama.library import failure, lc, logged_lines
+from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.slice_file import load_slice
 from meshinfer.engine.llama.slices import LayerRole, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader
@@ -106,6 +106,13 @@ class _Recording:
         if address not in self._addresses:
             return self.stored_name(address)
         return node.op, () if node.op == _VIEW else tuple(node.op_params), () if node.op else tuple(node.ne)
+
+
+def check_loads(header: GgufHeader) -> None:
+    """Raise CorruptModel unless llama.cpp accepts the model's keys and tensors, and builds its graph. Reads no weight."""
+    start_backends()
+    with ExitStack() as resources, logged_lines():
+        _Recording(slice_of(header, 0, layer_count(header)), resources)
 
 
 def check_slice(header: GgufHeader, layers: Slice) -> None:

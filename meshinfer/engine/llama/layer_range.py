@@ -1,6 +1,6 @@
 """Loads layers `[start, end)` of a stored GGUF model into llama.cpp, and runs batches through them.
 
-A whole model is loaded as it is. Any other range is a slice (`engine.llama.slices`), which
+A whole model is loaded as it is, unless its header was translated. Any other range is a slice (`engine.llama.slices`), which
 is read from the stored files (`engine.llama.slice_file`) and connected to its neighbours (`engine.llama.graph_cut`).
 """
 
@@ -194,7 +194,7 @@ def load_range(
         if layers.embedding:
             read_stored(layers.embedding, embedding.data)
             reports.read(embedding.nbytes)
-        if is_whole and not mapped and SHORT_ROPE not in header.tensors:
+        if is_whole and not mapped and not header.has_translated_layers and SHORT_ROPE not in header.tensors:
             with _watched(parameters, lambda part: reports.reached(int(part * weight_bytes))):
                 model, absent = _load_file(files[0], parameters), frozenset[int]()
         else:

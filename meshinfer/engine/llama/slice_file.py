@@ -41,7 +41,8 @@ def _padded(size: int) -> int:
 
 def _encoded(value: Any, *types: GgufValueType) -> bytes:
     if types[0] == GgufValueType.STRING:
-        return struct.pack("<Q", len(value.encode())) + value.encode()
+        data = value.encode("utf-8", "surrogateescape")
+        return struct.pack("<Q", len(data)) + data
     if types[0] == GgufValueType.ARRAY:
         return struct.pack("<IQ", types[1], len(value)) + b"".join(_encoded(each, *types[1:]) for each in value)
     return struct.pack(SCALAR_FORMATS[types[0]], value)

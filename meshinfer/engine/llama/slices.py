@@ -194,6 +194,14 @@ def slice_of(header: GgufHeader, start: int, end: int, mtp: bool = False) -> Sli
     )
 
 
+def with_tokenizer(header: GgufHeader) -> Slice:
+    """The whole model with its tokenizer and without weights. `header` must have the vocabulary."""
+    whole = slice_of(header, 0, layer_count(header))
+    keys = (key for key in header.metadata if key.startswith("tokenizer.ggml."))
+    metadata = {**whole.metadata, **{key: (header.metadata[key], header.value_types[key]) for key in keys}}
+    return replace(whole, metadata=metadata, tensors=tuple((each, TensorContent.ZEROS) for each, _ in whole.tensors))
+
+
 # --- layers and streams ---------------------------------------------------------------------------
 
 

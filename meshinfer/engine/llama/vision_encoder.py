@@ -24,8 +24,10 @@ from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.devices import gpu_handle, model_parameters
 from meshinfer.engine.llama.layer_range import LayerRange, wait_for_tensors
 from meshinfer.engine.llama.library import check_results, failure, lc, load_mtmd, logged_lines
+from meshinfer.engine.llama.slice_file import load_slice
+from meshinfer.engine.llama.slices import with_tokenizer
 from meshinfer.models.formats.filenames import PROJECTOR
-from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.projector import Projector
 from meshinfer.system.cpu import thread_count
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
@@ -165,7 +167,12 @@ class MtmdEncoder:
         parameters = model_parameters(NO_OFFLOAD, 0)
         parameters.no_alloc = True
         parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_OFF
-        if not (model := lc.llama_model_load_from_file(str(stored_gguf(self._directory)[0]).encode(), parameters)):
+        files = stored_gguf(self._directory)
+        if self._layers.header.has_translated_layers:
+            model, _ = load_slice(with_tokenizer(read_model_header(files)), parameters, resources)
+        else:
+            model = lc.llama_model_load_from_file(str(files[0]).encode(), parameters)
+        if not model:
             raise failure("llama.cpp cannot load the model's tokenizer", CorruptModel)
         resources.callback(lambda: (parameters, lc.llama_model_free(model)))
         if lc.llama_model_n_embd_inp(model) != lc.llama_model_n_embd_inp(self._layers.model):

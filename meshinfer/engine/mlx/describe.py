@@ -52,7 +52,7 @@ from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG
-from meshinfer.models.formats.gguf import read_header, stored_gguf
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import BLOCKS, MIXING
 from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS
 from meshinfer.models.formats.own_code import code_files
@@ -152,7 +152,7 @@ def describe_with_uses(
         extra=needed_extra(config),
         mixes_engines=bool(gguf)
         and ADAPTER not in config
-        and read_header(gguf[0], vocabulary=False).architecture in MIXING,
+        and read_model_header(gguf, vocabulary=False).architecture in MIXING,
     )
     divided = _divided_tensors(model, tensors, card.tensor_degrees)
     sizes = (tensors[tensor].nbytes for tensor in divided if uses[tensor] >= 0)

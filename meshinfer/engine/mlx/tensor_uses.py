@@ -97,8 +97,8 @@ def _ungrouped(path: Path, loaded: Mapping[str, mx.array]) -> dict[str, mx.array
 def tensor_places(path: Path) -> Iterator[tuple[str, int, int]]:
     """Name, begin and end of each tensor in a file."""
     if is_gguf_weights(path.name):
-        tensors = gguf.read_header(path, vocabulary=False).tensors.values()
-        yield from ((tensor.name, tensor.offset, tensor.end) for tensor in tensors)
+        tensors = gguf.read_model_header(gguf.stored_gguf(path.parent), vocabulary=False).tensors.values()
+        yield from ((tensor.name, tensor.offset, tensor.end) for tensor in tensors if tensor.file.name == path.name)
         return
     start = 8 + len(read_header(path)[1])
     for tensor in read_tensor_headers(path):

@@ -1,6 +1,7 @@
 """GGUF files: recognises them, finds the files of a model that llama.cpp's `gguf-split` has split, and reads headers.
 
-A header has the metadata, and the names, types and shapes of the tensors. Every number in it is checked.
+A header has the metadata, and the names, types and shapes of the tensors. Every number in it is checked. That of a file is as
+it is stored. That of a model is in llama.cpp's dialect (`ollama_dialect`).
 
 A stored GGUF model is a directory with the unchanged file as `model.gguf`, or its parts as `model-00001-of-00003.gguf` and so
 on. Its other files are small, and derived from the header.
@@ -28,6 +29,7 @@ from meshinfer.models.formats.filenames import (
     missing_shards,
     shard_set,
 )
+from meshinfer.models.formats.ollama_dialect import translation
 
 # type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
@@ -45,6 +47,11 @@ GGML_TYPES = TENSOR_TYPES | {
     24: ("I8", 1, 1), 25: ("I16", 1, 2), 26: ("I32", 1, 4), 27: ("I64", 1, 8), 28: ("F64", 1, 8),
 }  # fmt: skip
 """All types of the pinned llama.cpp."""
+
+NEEDS_LLAMA = "needs_llama"
+"""A key of a stored model's tokenizer_config.json: tokenizer.json has no vocabulary."""
+CORRECTED = "has_corrections"
+"""Another one, in models that `models.corrections` would otherwise derive again."""
 
 
 def kind_of(number: int) -> str:
@@ -121,6 +128,8 @@ class GgufHeader:
     """The file of each tensor."""
     header_bytes: int = 0
     """Length of the (first) file's header, without the padding after it."""
+    stored: GgufHeader | None = None
+    """The header as the files have it, if this one is its translation. llama.cpp cannot read such files by itself."""
 
     @cached_property
     def tensors(self) -> Mapping[str, GgufTensor]:
@@ -131,6 +140,22 @@ class GgufHeader:
             )
             for name, shape in self.shapes.items()
         }
+
+    @property
+    def has_translated_layers(self) -> bool:
+        """Whether more than the tokenizer was translated."""
+
+        def of_layers(header: GgufHeader) -> tuple[object, ...]:
+            return header.shapes, {key: it for key, it in header.metadata.items() if not key.startswith("tokenizer.")}
+
+        return self.stored is not None and of_layers(self.stored) != of_layers(self)
+
+    @property
+    def hidden(self) -> tuple[GgufTensor, ...]:
+        """The tensors in the files that the language model does not have, such as those of a vision encoder."""
+        own = {(each.file, each.offset) for each in self.tensors.values()}
+        stored = self.stored.tensors.values() if self.stored else ()
+        return tuple(each for each in stored if (each.file, each.offset) not in own)
 
     @property
     def architecture(self) -> str:
@@ -169,7 +194,7 @@ def read_model_header(files: Sequence[Path], *, vocabulary: bool = True) -> Gguf
 
 
 def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
-    """Merge the headers of a model's files. `name` is the model's name for messages.
+    """Merge and translate the headers of a model's files. `name` is the model's name for messages.
 
     Raises:
         CorruptModel: the files are not all parts of one model.
@@ -191,7 +216,39 @@ def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
     found = sum(len(header.shapes) for header in headers)
     if not found == len(whole.shapes) == first.metadata.get("split.tensors.count", found):
         raise CorruptModel(f"the parts of {name} belong to different models", do="fetch all parts again")
-    return whole
+    return _translated(whole)
+
+
+def _translated(header: GgufHeader) -> GgufHeader:
+    if (model := translation(header.metadata, header.shapes)) is None:
+        return header
+    names, metadata = model.stored_names.items(), model.metadata
+    return GgufHeader(
+        metadata,
+        {name: header.tensor_types[stored] for name, stored in names},
+        model.shapes,
+        {name: header.offsets[stored] for name, stored in names},
+        {
+            key: header.value_types[key] if header.metadata.get(key) is value else _value_type(value)
+            for key, value in metadata.items()
+        },
+        {name: header.files[stored] for name, stored in names},
+        header.header_bytes,
+        header,
+    )
+
+
+def _value_type(value: Any) -> tuple[GgufValueType, ...]:
+    """The type in which llama.cpp expects such a value."""
+    types = GgufValueType
+    scalars = {str: types.STRING, bool: types.BOOL, float: types.FLOAT32}
+    if isinstance(value, bytes):
+        return types.ARRAY, types.UINT8
+    if isinstance(value, list):
+        return types.ARRAY, scalars.get(type(next(iter(value), 0)), types.INT32)
+    if type(value) is int:
+        return (types.UINT32 if 0 <= value < 2**32 else types.INT64,)
+    return (scalars[type(value)],)
 
 
 def read_header(source: Path, size_bytes: int | None = None, *, vocabulary: bool = True) -> GgufHeader:

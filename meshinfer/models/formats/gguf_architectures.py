@@ -88,6 +88,8 @@ def llama_refusal(header: GgufHeader) -> str:
         return f"has the architecture {name[:64]!r}, which this version of meshinfer does not know"
     if VERDICTS.get(name) == "fails":
         return f"has the architecture {name!r}, which this version of llama.cpp cannot run"
+    if name == "gpt-oss" and header.stored and "blk.0.ffn_gate_up_exps.weight" in header.shapes:
+        return "has its experts in Ollama's first layout, which only Ollama reads"
     for tensor, number in header.tensor_types.items():
         if number not in GGML_TYPES:
             return f"has a quantisation that llama.cpp does not know (type {number} in {tensor[:64]})"

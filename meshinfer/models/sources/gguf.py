@@ -15,6 +15,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.models import engine_jobs
+from meshinfer.models.catalogue import instead_of
 from meshinfer.models.digests import verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.extras import require_extra
@@ -78,7 +79,15 @@ def take_gguf(
 
     Raises as `derive_files`, or NoRoom if the disk has too little space for a copy.
     """
-    derive_files(parts, staging, watch)
+    try:
+        derive_files(parts, staging, watch)
+    except BadInput as error:
+        kind, _, name = staging.source.partition(" ")
+        if kind != "ollama" or not error.what.startswith(parts[0].name):
+            raise
+        header = read_model_header(parts, vocabulary=False)
+        do = instead_of(name, header.architecture, header.tensor_bytes())
+        raise BadInput(f"Ollama's {name}{error.what.removeprefix(parts[0].name)}", do=do) from error
     names = dict(zip(parts, stored_gguf_names(len(parts)), strict=True))
     if projector and accepts_projector(parts[0], projector, staging, projector.name if projector.suffix else ""):
         names[projector] = PROJECTOR

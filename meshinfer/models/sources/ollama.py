@@ -11,6 +11,7 @@ import msgspec
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.models.catalogue import instead_of
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.modelfile import PARAMETERS, RECIPE_FILE, RENDERERS, STORED_KEY, OllamaRecipe, is_bare
@@ -62,10 +63,11 @@ class OllamaSource:
         """
         model = self.model
         if model.problem:
-            raise BadInput(
-                f"Ollama's {model.name} cannot run here: {model.problem}",
-                do="pull the directory or the hub repository that it was made from",
-            )
+            do = "pull the directory or the hub repository that it was made from"
+            if not model.blobs("adapter"):
+                size_bytes = sum(layer.size_bytes for layer in model.layers)
+                do += f", or {instead_of(model.name, model.config.model_family, size_bytes)}"
+            raise BadInput(f"Ollama's {model.name} cannot run here: {model.problem}", do=do)
         for layer in model.layers:
             if layer.kind in ("model", *_SETTINGS, *_TEMPLATES) and not layer.blob.is_file():
                 raise CorruptModel(

@@ -145,6 +145,12 @@ class LlamaTokenizer:
         return pieces
 
 
+def check_vocabulary(file: Path) -> None:
+    """Raise CorruptModel if llama.cpp refuses this vocabulary, or MissingExtra."""
+    lc = import_binding()
+    lc.llama_model_free(_load_vocabulary(lc, file))
+
+
 def _load_vocabulary(lc: Any, file: Path) -> Any:
     """A model of llama.cpp that has only the vocabulary."""
     parameters = lc.llama_model_default_params()
