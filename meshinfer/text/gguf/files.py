@@ -19,24 +19,27 @@ from typing import Any
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
-from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufHeader, GgufValueType
+from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, SCALAR_FORMATS, GgufHeader, GgufValueType
 from meshinfer.system.files import sync
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_encoder, tokenizer_of
 from meshinfer.text.harmony import MESSAGE_ENDS
 
-NEEDS_LLAMA = "needs_llama"
-"""A key of tokenizer_config.json: tokenizer.json has no vocabulary."""
 BEGINS_CHATS = "add_bos_token_to_chats"
-"""Another one: conversations begin with the BOS token if texts do. Templates for llama.cpp rely on that."""
+"""A key of tokenizer_config.json: conversations begin with the BOS token if texts do. Templates for llama.cpp rely on that."""
 
+_NO_PRE_TOKENIZER = (
+    "The GGUF file names no pre-tokenizer, so llama.cpp's default splits its texts. That can lower the model's quality."
+)
 _ENDS_OF_TURN = frozenset((
     "<|eot_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|eom_id|>", "<end_of_turn>", "<|end_of_text|>",
     "<|eot|>", "<|eom|>", "<EOT>", "_<EOT>", "< EOT >", "<|END_OF_TURN_TOKEN|>", "<end_of_utterance>",
+    "<turn|>", "<|tool_response>",
 ))  # fmt: skip
 """Control tokens that end a completion too, because many files name only one end."""
 
+_ADDS_BOS = "tokenizer.ggml.add_bos_token"
 _SAMPLING = {"temp": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p"}
 _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
 """The tokens of a file that does not name them."""
@@ -57,6 +60,10 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
     metadata = header.metadata
     tokens, kinds = _tokens(metadata)
     readable = {**metadata, "tokenizer.ggml.tokens": tokens}
+    # llama.cpp begins each text of Gemma 4 with BOS, whatever the file says. Ollama follows the file.
+    lacks_bos = metadata.get("tokenizer.ggml.model") == "gemma4" and metadata.get(_ADDS_BOS) is False
+    if lacks_bos and not header.stored:
+        readable[_ADDS_BOS], lacks_bos = True, False
     converted = tokenizer_of(readable).to_str() if for_mlx_lm else _converted(readable)
     control = {
         text: index for index, (text, kind) in enumerate(zip(tokens, kinds, strict=False)) if kind == CONTROL_TOKEN
@@ -78,17 +85,25 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
         NEEDS_LLAMA: not converted,
         BEGINS_CHATS: True,
     }
+    if header.stored or not converted:  # other models keep the bytes that earlier releases derive
+        settings[CORRECTED] = True
     files = {
         TOKENIZER: (converted or _added_tokens(tokens, kinds)).encode(),
         "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
         "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
     }
-    if not converted or not (for_mlx_lm or is_encoder(metadata) or _aborts_llama(metadata)):
+    if not converted or not (for_mlx_lm or lacks_bos or is_encoder(metadata) or _aborts_llama(metadata)):
         files[GGUF_VOCABULARY] = _vocabulary_file(header)
     for name, content in files.items():
         (directory / name).write_bytes(content)
         sync(directory / name)
-    return notes
+    return (*notes, _NO_PRE_TOKENIZER) if _lacks_pre_tokenizer(metadata) else notes
+
+
+def _lacks_pre_tokenizer(metadata: Mapping[str, Any]) -> bool:
+    """Whether it is byte-level BPE whose converter did not know how the original splits a text."""
+    is_unnamed = metadata.get("tokenizer.ggml.pre", "") in ("", "default")
+    return is_unnamed and metadata.get("tokenizer.ggml.model") == "gpt2"
 
 
 def _tokens(metadata: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
@@ -126,6 +141,8 @@ def _token_id(metadata: Mapping[str, Any], name: str) -> int | None:
 
 def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) -> dict[str, Any]:
     bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
+    listed = metadata.get("tokenizer.ggml.eos_token_ids")  # of Ollama
+    others += [index for index in control.values() if isinstance(listed, list) and index in listed]
     others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
     if any(sign in metadata["tokenizer.ggml.tokens"] for sign in ("<|message|>", "<|flush|>")):
         # Several messages follow each other.

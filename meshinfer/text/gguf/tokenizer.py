@@ -3,6 +3,7 @@
 | `tokenizer.ggml.model` | merges                         | spaces and other characters            |
 |------------------------|--------------------------------|----------------------------------------|
 | gpt2                   | listed                         | bytes as letters, split by a regex     |
+| gemma4                 | listed                         | `▁` for spaces, bytes as tokens `<0x…>`|
 | llama (sentencepiece)  | follow from the tokens' scores | `▁` for spaces, bytes as tokens `<0x…>`|
 | bert (WordPiece)       | none                           | `▁` at the start of a word, for no `##` |
 | t5 (Unigram)           | none                           | `▁` for spaces, a table that normalises |
@@ -11,12 +12,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
+from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.text.gguf.pre_tokenizers import PRE_TOKENIZERS, PreTokenizer
 
 CONTROL_TOKEN = 3
 """Has no text in an answer, and cannot be written by users."""
@@ -27,56 +29,6 @@ USER_TOKEN = 4
 
 _STRIP_NOTHING = ("<unk>", "<s>", "<|endoftext|>")
 """Phi 3's other special tokens include the white space after them. Files do not say so; llama.cpp goes by the name, too."""
-
-
-def _split_by(pattern: str) -> Callable[[], Any]:
-    return lambda: pre_tokenizers.Sequence([
-        pre_tokenizers.Split(Regex(pattern), behavior="isolated"),
-        pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
-    ])  # fmt: skip
-
-
-_LLAMA_3 = _split_by(
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}"
-    r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-)
-_QWEN_2 = _split_by(
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}"
-    r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-)
-_TEKKEN = _split_by(
-    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+"
-    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*"
-    r"|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-)
-_GPT_4O = _split_by(
-    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
-    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
-    r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-)
-_PRE_TOKENIZERS: dict[str, Callable[[], Any]] = {
-    "smollm": lambda: pre_tokenizers.Sequence([
-        pre_tokenizers.Digits(individual_digits=True),
-        pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
-    ]),
-    "gpt-2": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
-    "modern-bert": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
-    "roberta-bpe": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
-    "llama-bpe": _LLAMA_3,
-    "llama3": _LLAMA_3,
-    "llama-v3": _LLAMA_3,
-    "falcon3": _LLAMA_3,
-    "tekken": _TEKKEN,
-    "gpt-4o": _GPT_4O,
-    "qwen2": _QWEN_2,
-    "deepseek-r1-qwen": _QWEN_2,
-}  # fmt: skip
-"""Pre-tokenizers by GGUF's names. Their output was compared with the original tokenizers; llama.cpp treats falcon3 as
-Llama 3."""
-_LIKE_LLAMA_3 = ("llama-bpe", "llama3", "llama-v3", "falcon3", "tekken")
-"""Their vocabularies contain words that no merge leads to, and by default a text begins with a token of its own."""
-
-_LIKE_QWEN_2 = ("qwen2", "deepseek-r1-qwen")
 
 
 def own_words(metadata: Mapping[str, Any]) -> dict[str, int]:
@@ -98,8 +50,8 @@ def is_encoder(metadata: Mapping[str, Any]) -> bool:
 def is_convertible(metadata: Mapping[str, Any]) -> bool:
     """Whether `tokenizer_of` knows this type of tokenizer."""
     kind = metadata.get("tokenizer.ggml.model")
-    is_known_bpe = kind == "gpt2" and str(metadata.get("tokenizer.ggml.pre")) in _PRE_TOKENIZERS
-    return is_known_bpe or kind == "llama" or is_encoder(metadata)
+    is_known_bpe = kind == "gpt2" and str(metadata.get("tokenizer.ggml.pre")) in PRE_TOKENIZERS
+    return is_known_bpe or kind in ("llama", "gemma4") or is_encoder(metadata)
 
 
 def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
@@ -110,62 +62,59 @@ def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
         CorruptModel: the metadata is incomplete.
     """
     kind, cut = metadata.get("tokenizer.ggml.model"), metadata.get("tokenizer.ggml.pre")
-    is_sentencepiece = kind == "llama"
     if not is_convertible(metadata):
         raise BadInput(
             f"a tokenizer of type {str(kind)[:40]!r} with the pre-tokenizer {str(cut)[:40]!r}",
-            expected=f"type 'llama', or 'gpt2' with one of {', '.join(_PRE_TOKENIZERS)}",
+            expected="type 'llama' or 'gemma4', or 'gpt2' with a known pre-tokenizer",
             do="take the model as an mlx-lm or Hugging Face directory instead",
         )
     texts = cast("list[str]", _list_of(metadata, "tokens", str))
     kinds = cast("list[int]", metadata.get("tokenizer.ggml.token_type", []))
     if is_encoder(metadata):
         return _wordpiece(metadata, texts, kinds) if kind == "bert" else _unigram(metadata, texts, kinds)
-    tokenizer = _sentencepiece(metadata, texts, kinds) if is_sentencepiece else _byte_level(metadata, texts, str(cut))
+    rules = PRE_TOKENIZERS[str(cut)] if kind == "gpt2" else None
+    tokenizer = _byte_level(metadata, texts, rules) if rules else _with_space_marks(metadata, texts, kinds)
     strips = re.search(r"phi-?3", str(metadata.get("general.name")), re.IGNORECASE) is not None
     tokenizer.add_tokens([
         AddedToken(text, special=kind == CONTROL_TOKEN, normalized=False, rstrip=strips and text not in _STRIP_NOTHING)
         for text, kind in zip(texts, kinds, strict=False)
         if kind in (CONTROL_TOKEN, USER_TOKEN)
     ])  # fmt: skip
-    begins = metadata.get("tokenizer.ggml.add_bos_token", is_sentencepiece or cut in _LIKE_LLAMA_3)
+    begins = metadata.get("tokenizer.ggml.add_bos_token", rules is None or rules.adds_bos)
     _add_ends(tokenizer, metadata, texts, begins=begins, ends=metadata.get("tokenizer.ggml.add_eos_token", False))
     return tokenizer
 
 
-def _byte_level(metadata: Mapping[str, Any], texts: Sequence[str], cut: str) -> Tokenizer:
-    pairs = [tuple(pair.split(" ", 1)) for pair in _list_of(metadata, "merges", str)]
+def _byte_level(metadata: Mapping[str, Any], texts: Sequence[str], rules: PreTokenizer) -> Tokenizer:
     tokenizer = Tokenizer(
         models.BPE(
             vocab={text: index for index, text in enumerate(texts)},
-            merges=cast("list[tuple[str, str]]", pairs),
+            merges=_listed_merges(metadata),
             fuse_unk=False,
-            ignore_merges=cut in _LIKE_LLAMA_3,
+            ignore_merges=rules.has_whole_words,
         )
     )
-    if cut in (*_LIKE_QWEN_2, "modern-bert"):
+    if rules.is_nfc:
         tokenizer.normalizer = normalizers.NFC()
-    tokenizer.pre_tokenizer = _PRE_TOKENIZERS[cut]()
+    tokenizer.pre_tokenizer = rules.built()
     tokenizer.decoder = decoders.ByteLevel()
     return tokenizer
 
 
-def _sentencepiece(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[int]) -> Tokenizer:
-    scores = cast("list[float]", _list_of(metadata, "scores", float))
-    if len(scores) != len(texts):
-        raise CorruptModel(f"the metadata has {len(scores)} scores for {len(texts)} tokens", expected="one for each")
+def _with_space_marks(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[int]) -> Tokenizer:
+    is_sentencepiece = metadata.get("tokenizer.ggml.model") == "llama"
     unknown = metadata.get("tokenizer.ggml.unknown_token_id", 0)
     tokenizer = Tokenizer(
         models.BPE(
             vocab={text: index for index, text in enumerate(texts)},
-            merges=_merges_by_score(texts, scores, kinds),
+            merges=_merges_by_score(metadata, texts, kinds) if is_sentencepiece else _listed_merges(metadata),
             unk_token=texts[unknown] if isinstance(unknown, int) and 0 <= unknown < len(texts) else None,
             fuse_unk=True,
             byte_fallback=True,
         )
     )
     # As in llama.cpp, a text after a special token begins with a space too.
-    has_space = metadata.get("tokenizer.ggml.add_space_prefix", True)
+    has_space = metadata.get("tokenizer.ggml.add_space_prefix", is_sentencepiece)
     to_marks = normalizers.Replace(" ", "▁")
     tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), to_marks]) if has_space else to_marks
     steps: list[Any] = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()]
@@ -214,8 +163,15 @@ def _unigram(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[
     return tokenizer
 
 
-def _merges_by_score(texts: Sequence[str], scores: Sequence[float], kinds: Sequence[int]) -> list[tuple[str, str]]:
+def _listed_merges(metadata: Mapping[str, Any]) -> list[tuple[str, str]]:
+    return [pair.partition(" ")[::2] for pair in _list_of(metadata, "merges", str)]
+
+
+def _merges_by_score(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[int]) -> list[tuple[str, str]]:
     """All pairs of tokens that make another one. sentencepiece merges the pair whose result has the highest score."""
+    scores = cast("list[float]", _list_of(metadata, "scores", float))
+    if len(scores) != len(texts):
+        raise CorruptModel(f"the metadata has {len(scores)} scores for {len(texts)} tokens", expected="one for each")
     normal = {
         text: (-score, index)
         for index, (text, score) in enumerate(zip(texts, scores, strict=True))
