@@ -116,7 +116,7 @@ def pull(
             job = replace(job, follows=followed_source(found))
     info = job.run(model_id, origin, wheel, base)
     if check_for_update:
-        store.claim(model_id)
+        store.claim(model_id, watch)
     return info
 
 

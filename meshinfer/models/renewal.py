@@ -6,7 +6,7 @@ head or the vision encoder of its files, or that takes Qwen3-Embedding or Qwen3-
 or that names only llama.cpp for a GGUF file of Qwen 3.5.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
-model is served with its old description.
+model is served with its old description. A GGUF model may first need `models.corrections`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
+from meshinfer.models.corrections import correct
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.embedders import embedder_settings, task_by_name
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
@@ -103,6 +104,8 @@ def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = d
     renewed: list[ModelId] = []
     for model in store.held():
         try:
+            if correct(store, model.model_id, watch):
+                renewed.append(model.model_id)
             manifest = store.manifest(model.model_id)
             if manifest is None or not _needs_renewal(store, manifest.info):
                 continue

@@ -28,7 +28,7 @@ from meshinfer.models.digests import joint_digest
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
-from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights
+from meshinfer.models.formats.filenames import MANIFEST, PIECES, TOKENIZER, is_stored_weights
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.hub_copies import LEDGER, HubCopy, update_ledger
 from meshinfer.models.lineage import distinct_id, lineage_at
@@ -50,7 +50,7 @@ from meshinfer.models.pull_clock import PullClock
 from meshinfer.models.stored_files import StoredFiles
 from meshinfer.models.stored_pieces import WholeModel, read_index, write_index
 from meshinfer.models.verification import VerifiedPieces
-from meshinfer.system.files import move, read_file, remove_tree, sizes_below, status_of, write_atomically
+from meshinfer.system.files import move, read_file, remove, remove_tree, sizes_below, status_of, sync, write_atomically
 from meshinfer.topology.card import HeldModel
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 
@@ -275,11 +275,15 @@ class ModelStore:
         )
         return info
 
-    def claim(self, model_id: ModelId) -> None:
-        """Record that a user has pulled a model that is stored already. It is then no longer an automatic copy."""
-        held = self.manifest(model_id)
-        if held and (held.provenance.reason or held.provenance.follows):
-            with self.making(model_id, ProgressObserver()):
+    def claim(self, model_id: ModelId, watch: ProgressObserver | None = None) -> None:
+        """Record that a user has pulled a model that is stored already. It is then no longer an automatic copy.
+
+        Weights that are only symbolic links into Ollama's store are copied. Raises NoRoom.
+        """
+        held, watch = self.manifest(model_id), watch or ProgressObserver()
+        if held and (held.provenance.reason or held.provenance.follows or self._files(model_id).borrowed()):
+            with self.making(model_id, watch):
+                self._files(model_id).copy_borrowed(watch)
                 held = self._require(model_id)
                 self._rewrite(replace(held, provenance=replace(held.provenance, reason="", follows=None)))
 
@@ -371,6 +375,21 @@ class ModelStore:
             write_index(self._place(model_id), manifest.info.files, watch)
             write_atomically(self._place(model_id) / MANIFEST, encode_manifest(renewed))
             return renewed.info
+
+    def replace_files(self, info: ModelInfo, new: Path) -> None:
+        """Make a stored model that of `info`. `new` has its index and its changed files. The caller holds the lock of `making`."""
+        manifest, place = self._require(info.card.model_id), self._place(info.card.model_id)
+        check_info(info, info.card.model_id)
+        changed = [PIECES, *(file.name for file in info.files if file not in manifest.info.files)]
+        for name in changed:
+            sync(new / name)
+        for name in changed:
+            move(new / name, place / name)
+        with suppress(OSError):
+            os.utime(place / TOKENIZER)  # agents load the text files again when this time changes
+        self._rewrite(replace(manifest, made_by=f"meshinfer {__version__}", info=info))
+        for name in {file.name for file in manifest.info.files} - {file.name for file in info.files}:
+            remove(place / name)
 
     def remove(self, model_id: ModelId) -> None:
         """Delete a model, its parts, the files of its unfinished pull, and its prefix cache in the home.

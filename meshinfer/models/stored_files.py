@@ -15,10 +15,11 @@ from typing import NoReturn
 
 from meshinfer.base.errors import BadInput, CorruptModel, UnknownModel
 from meshinfer.models.digests import sha256_of
+from meshinfer.models.disk import require_free
 from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST
-from meshinfer.models.progress import ProgressObserver
-from meshinfer.system.files import changed_at_ns, is_readable, open_without_links, read_at
+from meshinfer.models.progress import ProgressObserver, read_chunks
+from meshinfer.system.files import changed_at_ns, is_readable, move, open_without_links, read_at, remove, sync
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 
 _LONG_AGO = 946_684_800
@@ -69,6 +70,23 @@ class StoredFiles:
                     intact[file.name] = path, file.sha256
         return intact
 
+    def borrowed(self) -> list[Path]:
+        """The files that are symbolic links into another program's store."""
+        return [path for file in self.info.files if (path := self.directory / file.name).is_symlink()]
+
+    def copy_borrowed(self, watch: ProgressObserver) -> None:
+        """Replace those links by copies. Raises NoRoom."""
+        for path in self.borrowed():
+            status, unfinished = path.stat(), path.with_name(f"{path.name}.half")
+            require_free(self.directory, status.st_size, f"copying {self.info.card.model_id}")
+            try:
+                with path.open("rb") as source, unfinished.open("wb") as copy:
+                    copy.writelines(read_chunks(source, f"copying {path.name}", status.st_size, watch))
+                sync(unfinished)
+                move(unfinished, path)
+            finally:
+                remove(unfinished)
+
     def reject(self, what: str) -> NoReturn:
         """Raise the error for damage that sizes and times do not show, and make the next pull read all files."""
         with suppress(OSError):
@@ -93,7 +111,8 @@ class StoredFiles:
             )
         path = self.directory / file.name
         try:
-            descriptor = open_without_links(path)
+            is_borrowed = path.resolve().name == f"sha256-{file.sha256}"  # from Ollama's store
+            descriptor = open_without_links(path.resolve() if is_borrowed else path)
         except OSError as error:
             raise self._damaged(f"{path} cannot be opened ({error.strerror})", "a file") from error
         try:

@@ -47,6 +47,14 @@ def archive_of_release(commit: str) -> bytes:
     return cached.read_bytes()
 
 
+def unpack_release(commit: str, directory: Path) -> None:
+    """Make `directory` a path from which Python imports that release."""
+    with zipfile.ZipFile(io.BytesIO(archive_of_release(commit))) as archive:
+        archive.extractall(directory)
+    for path in BUNDLED:
+        shutil.copytree(ROOT / path, directory / path)
+
+
 class OneOldNode(OneMachine):
     """n1 runs a release, and has to fetch its layers."""
 
@@ -57,10 +65,7 @@ class OneOldNode(OneMachine):
     def _furnish(self, name: str) -> None:
         if name == "n1":
             (self.directory / name / "models").mkdir()
-            with zipfile.ZipFile(io.BytesIO(archive_of_release(self.release))) as archive:
-                archive.extractall(self.directory / "release")
-            for path in BUNDLED:
-                shutil.copytree(ROOT / path, self.directory / "release" / path)
+            unpack_release(self.release, self.directory / "release")
 
     def prefix(self, name: str) -> tuple[str, ...]:
         path = f"PYTHONPATH={self.directory / 'release'}:{os.environ['PYTHONPATH']}"

@@ -5,6 +5,7 @@
 | text | copied as UTF-8, without a byte order mark and with line feeds |
 | weights, on APFS, Btrfs or XFS | cloned: the data is shared until one of the two files is changed |
 | weights in the hub's cache, or in the store of Ollama or LM Studio | hard-linked: these programs replace files, and never edit them |
+| Ollama's, on another disk or of its service's user | a symbolic link while the model follows Ollama, which deletes both |
 | other weights | copied |
 """
 
@@ -87,6 +88,8 @@ def take_file(
     if not clone(path, unfinished):
         if name.endswith(_WEIGHTS):
             if (is_immutable or _is_download(path)) and link(path.resolve(), target):
+                return
+            if staging.provenance.follows and path.name.startswith("sha256-") and symlink(path.resolve(), target):
                 return
             if _is_stored(path, name, staging, watch):
                 return

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_bytes, format_layers
+from meshinfer.models.corrections import correct
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.found_descriptions import FoundDescription, FoundDescriptions
@@ -116,6 +117,7 @@ class ModelFiles:
         self._unfreeable: set[Path] = set()
         """Parts on disks without holes. Each attempt reads their layers again."""
         self._fetching_texts = Locks[ModelId]()
+        self._corrected: set[ModelId] = set()
         self._text_versions: dict[Path, tuple[ModelId, str]] = {}
         self._found = FoundDescriptions(text_cache.root / ".found")
         self._describing = trio.CapacityLimiter(2)  # each runs an engine process
@@ -309,6 +311,13 @@ class ModelFiles:
 
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
+        if model_id not in self._corrected:  # the renewal at the agent's start may not have reached it yet
+            with suppress(MeshinferError, OSError):  # which reports failures
+                # A request that gives up must not stop it: indexing a large file takes minutes.
+                await trio.to_thread.run_sync(
+                    correct, self._store, model_id, ProgressObserver(), abandon_on_cancel=True
+                )
+            self._corrected.add(model_id)
         try:
             return await self._text_directory(model_id)
         except (CorruptModel, ShortChunk):  # the holder may have an update that gossip has not announced yet
