@@ -50,7 +50,8 @@ def block_format_of(stage: Stage) -> str:
     except LookupError:
         return ""
     library = f"mlx-vlm {version('mlx-vlm')}" if isinstance(stage.model, VlmModel) else f"mlx-lm {mlx_lm.__version__}"
-    return f"{_VERSION} {stage.kv_format} {library}"
+    moved = " rope" if getattr(stage.model, "has_moved_rope", False) else ""
+    return f"{_VERSION} {stage.kv_format} {library}{moved}"
 
 
 def lazily_filled(stage: Stage) -> Entry:

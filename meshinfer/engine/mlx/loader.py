@@ -56,7 +56,7 @@ from meshinfer.engine.mlx.tensor_uses import (
     tensors_behind,
     unchanged_tensors,
 )
-from meshinfer.engine.mlx.transformers5 import WITH_OTHER_EXPERTS, earlier_config, earlier_experts
+from meshinfer.engine.mlx.transformers5 import WITH_OTHER_EXPERTS, earlier_config, earlier_experts, mark_moved_rope
 from meshinfer.engine.mlx.vlm.loading import load_text_model
 from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
@@ -238,7 +238,7 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
     try:
         with redirect_stdout(printed):
             trusts_code = is_trusted(directory)
-            return load_model(
+            model, used = load_model(
                 chosen,
                 lazy=True,
                 strict=strict,
@@ -246,6 +246,8 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
                 get_model_classes=model_classes,
                 trust_remote_code=trusts_code,
             )
+            mark_moved_rope(model, config)
+            return model, used
     except (ImportError, SyntaxError, NameError) as error:
         raise BadInput(
             f"the code of {called(directory)} cannot be run: {type(error).__name__}: {str(error)[:200]}",

@@ -41,6 +41,13 @@ def earlier_config(config: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
+def mark_moved_rope(model: Any, config: Mapping[str, Any]) -> None:
+    """Set `has_moved_rope` if earlier releases computed this model with other positions, so that their KV caches do not fit."""
+    own, earlier = (each.get("text_config") or each for each in (config, earlier_config(config)))
+    reads_it = any(hasattr(getattr(module, "args", None), "rope_parameters") for module in model.modules())
+    model.has_moved_rope = "rope_theta" in earlier and "rope_theta" not in own and not reads_it
+
+
 def earlier_experts(model_type: str, weights: dict[str, mx.array]) -> dict[str, mx.array]:
     """`weights` with the experts as the model's `sanitize` takes them, lazily."""
     if model_type == "qwen3_5_moe":

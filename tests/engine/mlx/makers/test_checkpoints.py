@@ -66,6 +66,11 @@ def test_a_checkpoint_gives_the_tokens_of_transformers_without_a_fallback(
     assert notices(caplog) == []
 
 
+@pytest.mark.parametrize(("family", "was_wrong"), [("granitemoe", True), ("qwen3_5_moe", False)])
+def test_only_blocks_with_another_base_of_rope_are_outdated(family: str, was_wrong: bool, tmp_path: Path) -> None:
+    assert stepper_of(loaded(written(tmp_path, family))).block_format.endswith(" rope") == was_wrong
+
+
 @needs_kernels
 @pytest.mark.parametrize("mode", PACKINGS)
 @pytest.mark.parametrize("family", ["granitemoe", "deepseek_v3"])
