@@ -393,6 +393,7 @@ def _describe(directory: Path, model_id: str, digest: str) -> str:
 def _derive(files: list[Path], directory: Path) -> str:
     from meshinfer.engine.gguf_model import derive_files  # noqa: PLC0415 - loads tokenizers
 
+    hide_gpus()  # llama.cpp may check the model
     extra, weight_bytes, notes = derive_files(files, directory)
     return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes})
 

@@ -87,6 +87,7 @@ def test_it_answers_as_in_ollama(group: AgentGroup[OllamaOnFirst], ollama: RealO
     model_id, (first, second) = ModelId(f"ollama/{name}"), group.agents.values()
 
     group.free()
+    assert f"{name}:latest" in str(get(first, "/api/tags")), "before its first use"
     compare(first.url, name, theirs)
     assert "vision" not in HTTP.post(f"{first.url}/api/show", json={"model": name}).json()["capabilities"]
     wait_for("n1 knows the model", 30, lambda: name in str(get(second, "/api/tags")))
