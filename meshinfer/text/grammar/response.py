@@ -63,15 +63,18 @@ def answer_grammar(
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
     visible = json.loads(text)["grammars"][0] if text else {}
+    is_closed = model.closes_reasoning(prompt_ids)
     if text:
-        choices.append(_text_message(model, lark, is_json="json_schema" in visible))
+        # Only JSON stays valid after the whitespace with which some reasoning models begin, unless the prompt has that already.
+        has_space = is_closed and model.prompt_text(prompt_ids[-1:])[-1:].isspace()
+        choices.append(_text_message(model, lark, allows_space="json_schema" in visible and not has_space))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
         form = _in_messages(model.call_format) if names_recipients else model.call_format
         space = "" if model.answers_in_channels or form == INKLING else _SPACE
         choices.append(f"{space} {_wrapped('calls', _AROUND_CALLS, model, lark)}")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
-    if model.closes_reasoning(prompt_ids) or (continues and not model.begins_reasoning(prompt_ids)):
+    if is_closed or (continues and not model.begins_reasoning(prompt_ids)):
         before = _first_space(model)
     else:
         before = _reasoning(model, prompt_ids, lark, rules, thinks=thinks)
@@ -124,15 +127,14 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
     return f"({_SPACE} ({lark.literal(begin)} {'reasoning' if thinks else f'{_SPACE} {nothing}'} | {nothing}))?"
 
 
-def _text_message(model: TextSide, lark: Lark, *, is_json: bool) -> str:
+def _text_message(model: TextSide, lark: Lark, *, allows_space: bool) -> str:
     """The visible text, with the markers of its message if the model writes any."""
     if model.answers_in_channels:
         header = "<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>"
         return f"{lark.literal(header)} @text"
     if model.call_format == INKLING:
         return f"{lark.literal(TEXT)} @text {lark.literal(END)}"
-    # Only JSON stays valid after the whitespace with which some reasoning models begin.
-    space = _SPACE if is_json and model.reasoning_markers else ""
+    space = _SPACE if allows_space and model.reasoning_markers else ""
     return f"{space} {_wrapped('@text', _AROUND_TEXT, model, lark)}"
 
 

@@ -85,6 +85,14 @@ def test_thinking_off_allows_only_empty_reasoning():
     assert not accepts(model, grammar, tokenizer, "<think>Hm.</think>Paris")
 
 
+@pytest.mark.parametrize(("prompt", "fits"), [("</think>", True), ("</think>\n", False)])
+def test_json_gets_no_second_space_after_closed_reasoning(prompt: str, fits: bool):
+    model, tokenizer = SPECIAL
+    grammar = answer_grammar(model, tokenizer.encode(prompt).ids, text=grammar_of("json_object", ""))
+    assert accepts(model, grammar, tokenizer, "{}")
+    assert accepts(model, grammar, tokenizer, "\t\t{}") == fits
+
+
 def test_no_reasoning_follows_the_beginning_of_a_text():
     model, tokenizer = SPECIAL
     grammar = answer_grammar(model, tokenizer.encode("It is").ids, text=TEXT, continues=True)
