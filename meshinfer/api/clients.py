@@ -37,6 +37,13 @@ CLAUDE_VARIABLES: Mapping[str, str] = {
 }
 """What Claude Code needs on a slow mesh."""
 
+CLAUDE_ALIASES = ("haiku", "sonnet", "opus", "fable")
+CLAUDE_MODEL_VARIABLES = ("ANTHROPIC_MODEL", *(f"ANTHROPIC_DEFAULT_{alias.upper()}_MODEL" for alias in CLAUDE_ALIASES))
+"""Without its variable, an alias names one of Anthropic's models."""
+
+CLAUDE_SETTINGS: Mapping[str, str] = {"disableAutoMode": "disable"}
+"""Auto mode has the model check each command within a minute, with a prompt of 33,000 tokens. Without it, the user is asked."""
+
 OPENCODE_TIMEOUTS: Mapping[str, int] = dict.fromkeys(("timeout", "headerTimeout", "chunkTimeout"), AGENT_TIMEOUT_MS)
 """By default, opencode and Codex give up after five minutes without a heartbeat, as when the node's laptop sleeps."""
 
@@ -211,27 +218,31 @@ console.log(text);""",
         "Claude Code",
         "sh",
         """export ANTHROPIC_BASE_URL='{address}' ANTHROPIC_AUTH_TOKEN='{key}'
-export ANTHROPIC_MODEL='{model}' ANTHROPIC_DEFAULT_HAIKU_MODEL='{model}'
-export ANTHROPIC_DEFAULT_SONNET_MODEL='{model}' ANTHROPIC_DEFAULT_OPUS_MODEL='{model}'
-export CLAUDE_CODE_MAX_CONTEXT_TOKENS={context} CLAUDE_CODE_MAX_OUTPUT_TOKENS={output}
+"""
+        + "".join(f"export {name}='{{model}}'\n" for name in CLAUDE_MODEL_VARIABLES)
+        + """export CLAUDE_CODE_MAX_CONTEXT_TOKENS={context} CLAUDE_CODE_MAX_OUTPUT_TOKENS={output}
 """
         + "".join(f"export {name}={value}\n" for name, value in CLAUDE_VARIABLES.items())
-        + "claude",
+        + f"claude --settings '{json.dumps(CLAUDE_SETTINGS)}'",
         "In one step: meshinfer launch claude. It needs a model with a context of 65,536 tokens or more.",
         windows_template="""$env:ANTHROPIC_BASE_URL = '{address}'
 $env:ANTHROPIC_AUTH_TOKEN = '{key}'
-$env:ANTHROPIC_MODEL = $env:ANTHROPIC_DEFAULT_HAIKU_MODEL = '{model}'
-$env:ANTHROPIC_DEFAULT_SONNET_MODEL = $env:ANTHROPIC_DEFAULT_OPUS_MODEL = '{model}'
-$env:CLAUDE_CODE_MAX_CONTEXT_TOKENS = '{context}'
+"""
+        + "".join(f"$env:{name} = '{{model}}'\n" for name in CLAUDE_MODEL_VARIABLES)
+        + """$env:CLAUDE_CODE_MAX_CONTEXT_TOKENS = '{context}'
 $env:CLAUDE_CODE_MAX_OUTPUT_TOKENS = '{output}'
 """
         + "".join(f"$env:{name} = '{value}'\n" for name, value in CLAUDE_VARIABLES.items())
-        + "claude",
+        # In a file, because Windows PowerShell drops the double quotes in a program's arguments.
+        + f"""$settings = Join-Path ([IO.Path]::GetTempPath()) 'meshinfer-claude.json'
+Set-Content $settings '{json.dumps(CLAUDE_SETTINGS)}'
+claude --settings $settings""",
     ),
     "codex": Client(
         "Codex",
         "toml",
         """model = "{model}"
+review_model = "{model}"
 model_provider = "meshinfer"
 model_context_window = {context}
 
@@ -252,6 +263,8 @@ wire_api = "responses"
         "json",
         """{
   "model": "meshinfer/{model}",
+  "small_model": "meshinfer/{model}",
+  "enabled_providers": ["meshinfer"],
   "provider": {
     "meshinfer": {
       "npm": "@ai-sdk/openai-compatible",

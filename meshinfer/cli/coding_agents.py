@@ -1,18 +1,15 @@
-"""The coding agents that `launch` and `connect` know, and the models that suit them.
-
-Each agent is configured through its documented environment variables and arguments. Its own configuration is not changed.
-"""
+"""The coding agents that `launch` and `connect` know, and the models that suit them."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from meshinfer.api.clients import AGENT_TIMEOUT_MS, CLAUDE_VARIABLES, OPENCODE_TIMEOUTS, output_limit
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import embedders, mesh_names, usable_context
+from meshinfer.cli.coding_setup import claude, codex, opencode
+from meshinfer.cli.coding_setup.places import Conflict, Invocation, Served, Start, proxies
 from meshinfer.cli.terminal import err
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -24,87 +21,25 @@ _MEMORY_PER_FILE_BYTE = 1.25
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
-    """A loaded model, and the node that serves it."""
-
-    address: str
-    key: str
-    model: str
-    context_tokens: int
-    takes_images: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Start:
-    """What a coding agent is started with."""
-
-    environment: Mapping[str, str]
-    arguments: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
 class CodingAgent:
     program: str
     install: str
-    start: Callable[[Served], Start]
+    start: Callable[..., Start]
+    """Takes what is `Served`, and optionally the user's `Invocation`."""
     least_context_tokens: int = 32768
     """Its first prompt, what it keeps free, and about 20,000 tokens to work in."""
+    own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]] = lambda *_: ()
 
-
-def _claude(served: Served) -> Start:
-    models = ("MODEL", *(f"DEFAULT_{size}_MODEL" for size in ("HAIKU", "SONNET", "OPUS")))
-    elsewhere = ("ANTHROPIC_API_KEY", *(f"CLAUDE_CODE_USE_{cloud}" for cloud in ("BEDROCK", "VERTEX", "FOUNDRY")))
-    environment = {
-        "ANTHROPIC_BASE_URL": served.address,
-        **{f"ANTHROPIC_{name}": served.model for name in models},
-        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(served.context_tokens),
-        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(output_limit(served.context_tokens)),
-        **CLAUDE_VARIABLES,
-        **dict.fromkeys(elsewhere, ""),
-    }
-    # Variables in the user's settings.json would replace those of the process. The key stays out of the arguments, which
-    # other users of the machine can read.
-    return Start({**environment, "ANTHROPIC_AUTH_TOKEN": served.key}, ("--settings", json.dumps({"env": environment})))
-
-
-def _codex(served: Served) -> Start:
-    provider = {
-        "name": "meshinfer",
-        "base_url": f"{served.address}/v1",
-        "env_key": "MESHINFER_API_KEY",
-        "wire_api": "responses",
-        "stream_idle_timeout_ms": AGENT_TIMEOUT_MS,
-    }
-    settings = {
-        "model": json.dumps(served.model),
-        "model_provider": '"meshinfer"',
-        "model_context_window": str(served.context_tokens),
-        **{f"model_providers.meshinfer.{name}": json.dumps(value) for name, value in provider.items()},
-    }
-    return Start(
-        {"MESHINFER_API_KEY": served.key},
-        tuple(word for name, value in settings.items() for word in ("-c", f"{name}={value}")),
-    )
-
-
-def _opencode(served: Served) -> Start:
-    model = f"meshinfer/{served.model}"
-    limit = {"context": served.context_tokens, "output": output_limit(served.context_tokens)}
-    images = {"attachment": True, "modalities": {"input": ["text", "image"], "output": ["text"]}}
-    provider = {
-        "npm": "@ai-sdk/openai-compatible",
-        "name": "meshinfer",
-        "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key, **OPENCODE_TIMEOUTS},
-        "models": {served.model: {"limit": limit, **(images if served.takes_images else {})}},
-    }
-    configuration = {"model": model, "small_model": model, "provider": {"meshinfer": provider}}
-    return Start({"OPENCODE_CONFIG_CONTENT": json.dumps(configuration)})
+    def conflicts(self, served: Served, user: Invocation) -> list[Conflict]:
+        """The user's settings that name another provider or model, or a proxy on the way to the node."""
+        found = [Conflict(name, "the environment") for name in proxies(served, user.environment)]
+        return list(dict.fromkeys([*self.own_conflicts(served, user), *found]))
 
 
 CODING_AGENTS: Mapping[str, CodingAgent] = {
-    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", _claude, 65536),
-    "codex": CodingAgent("codex", "npm install -g @openai/codex", _codex),
-    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", _opencode),
+    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", claude.start, 65536, claude.conflicts),
+    "codex": CodingAgent("codex", "npm install -g @openai/codex", codex.start, own_conflicts=codex.conflicts),
+    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", opencode.start, own_conflicts=opencode.conflicts),
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated
 
 import typer
@@ -11,6 +12,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import login_key
 from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context
 from meshinfer.cli.coding_agents import CODING_AGENTS, models_to_use, warn_of_short_context
+from meshinfer.cli.coding_setup.places import Invocation, Served
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 from meshinfer.system.programs import user_shell
@@ -52,3 +54,8 @@ def connect(
         err.print(f"\n{known.advice(values)}", soft_wrap=True)
     if agent := CODING_AGENTS.get(client.lower()):
         warn_of_short_context(agent, url, api_key, chosen, context)
+        if conflicts := agent.conflicts(Served(url, key, chosen, context), Invocation((), os.environ)):
+            lines = [f"These settings can send {agent.program}'s prompts to another provider or model:"]
+            lines += [f"  {each}{'' if each.can_override else ' (launch cannot override it)'}" for each in conflicts]
+            lines.append(f"Change them, or use `meshinfer launch {agent.program}`, which overrides them for one run.")
+            err.print("\n".join(lines), style="yellow", soft_wrap=True)

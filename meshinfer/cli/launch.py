@@ -9,7 +9,8 @@ import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context, weights_of
-from meshinfer.cli.coding_agents import CODING_AGENTS, Served, only_model, warn_of_short_context
+from meshinfer.cli.coding_agents import CODING_AGENTS, CodingAgent, only_model, warn_of_short_context
+from meshinfer.cli.coding_setup.places import ARGUMENTS, Invocation, Served
 from meshinfer.cli.instances import Loader, has_cache_for
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
@@ -56,15 +57,30 @@ def launch(
         raise _NotInstalled(f"{known.program} is not installed", do=f"install it with `{install}`")
     url = agent_url(api, home)
     chosen = meant_model(url, api_key, model).name if model else only_model(url, api_key, known)
+    user = Invocation(arguments or (), os.environ)
+    _check(known, Served(url, api_key, chosen, known.least_context_tokens), user)  # before a load, which takes minutes
     served = _served(url, api_key, chosen, context)
     err.print(f"Starting {known.program} with {served.model} and a context of {served.context_tokens} tokens.")
     warn_of_short_context(known, url, api_key, served.model, served.context_tokens)
-    start = known.start(served)
-    command = program_command(program, [*start.arguments, *(arguments or ())])
+    start = known.start(served, user)
+    command = program_command(program, start.arguments)
     try:
         replace_process(command, {**os.environ, **start.environment})
     except OSError as error:
         raise MeshinferError(f"{program} cannot be started: {error.strerror}") from error
+
+
+def _check(agent: CodingAgent, served: Served, user: Invocation) -> None:
+    """Refuse what could take a prompt elsewhere and cannot be overridden, and name the arguments that lose."""
+    conflicts = agent.conflicts(served, user)
+    if fixed := [str(each) for each in conflicts if not each.can_override]:
+        raise BadInput(
+            f"{agent.program} was not started, because its prompts could miss the mesh's model: {'; '.join(fixed)}",
+            do="remove that, or have your administrator remove it; launch cannot override it",
+        )
+    for each in conflicts:
+        if each.place == ARGUMENTS:
+            err.print(f"Ignoring {each}: launch chooses the provider and the model.", style="yellow", soft_wrap=True)
 
 
 def _served(url: str, api_key: str, model: str, context: int | None) -> Served:

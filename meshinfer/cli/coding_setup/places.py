@@ -1,0 +1,190 @@
+"""The user's arguments, variables and files of settings, and what a coding agent is started with instead."""
+
+from __future__ import annotations
+
+import json
+import plistlib
+import re
+import tomllib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from meshinfer.base.errors import BadInput
+from meshinfer.system.host import is_macos, is_windows
+
+Table = dict[str, Any]
+
+ARGUMENTS = "the arguments"
+"""The place of a conflict in the command line."""
+
+_STRING = r'("(?:[^"\\]|\\.)*")'
+_PROXIES = ("http_proxy", "https_proxy", "all_proxy")
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """A loaded model, and the node that serves it."""
+
+    address: str
+    key: str
+    model: str
+    context_tokens: int
+    takes_images: bool = False
+
+    @property
+    def host(self) -> str:
+        return urlsplit(self.address).hostname or ""
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What a coding agent is started with."""
+
+    environment: Mapping[str, str]
+    arguments: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A setting that names another provider or model."""
+
+    setting: str
+    place: str
+    can_override: bool = True
+
+    def __str__(self) -> str:
+        return f"{self.setting} in {self.place}"
+
+
+@dataclass(frozen=True, slots=True)
+class Invocation:
+    """How the user calls a coding agent."""
+
+    arguments: Sequence[str] = ()
+    environment: Mapping[str, str] = field(default_factory=dict[str, str])
+    directory: Path = field(default_factory=Path.cwd)
+    home: Path = field(default_factory=Path.home)
+    root: Path = Path("/")
+    """The directory that holds an administrator's `etc` and `Library`."""
+
+    def path(self, variable: str, default: Path) -> Path:
+        return self.directory / (self.environment.get(variable) or default)
+
+    def managed(self, linux: str, macos: str, windows: tuple[str, str]) -> Path:
+        """An administrator's directory. On Windows, a variable names its parent."""
+        if is_windows():
+            return self.path(windows[0], self.root) / windows[1]
+        return self.root / (macos if is_macos() else linux)
+
+    def profiles(self, domain: str) -> list[Path]:
+        """The files in which macOS keeps the settings of a device management profile."""
+        directory = self.root / "Library" / "Managed Preferences"
+        return [each / f"{domain}.plist" for each in (directory, directory / self.environment.get("USER", "user"))]
+
+
+def take(arguments: Sequence[str], *names: str) -> tuple[list[str], list[str]]:
+    """The values of an option, and the other arguments. It reads `--name value`, `--name=value` and `-nvalue`."""
+    values: list[str] = []
+    others: list[str] = []
+    words = iter(arguments)
+    for word in words:
+        if word == "--":
+            others += [word, *words]
+        elif word in names:
+            if (value := next(words, None)) is None:
+                raise BadInput(f"{word} needs a value")
+            values.append(value)
+        elif word.partition("=")[0] in names:
+            values.append(word.partition("=")[2])
+        elif word[:2] in names:
+            values.append(word[2:])
+        else:
+            others.append(word)
+    return values, others
+
+
+def remote_arguments(arguments: Sequence[str], names: Collection[str]) -> Iterator[Conflict]:
+    """The options and subcommands among `names`. They hand the prompt to a process that has other settings."""
+    may_be_command, previous = True, ""
+    for word in arguments:
+        if word == "--":
+            return
+        is_option = word.startswith("-")
+        name = word.partition("=")[0] if is_option else word
+        if name in names and (is_option or may_be_command):
+            yield Conflict(name, ARGUMENTS, can_override=False)
+        may_be_command &= is_option or (previous.startswith("-") and "=" not in previous)
+        previous = word
+
+
+def read_text(path: Path) -> str:
+    """Empty if the file cannot be read: then the coding agent cannot read it either."""
+    try:
+        return path.read_text(encoding="utf-8-sig", errors="replace") if path.is_file() else ""
+    except OSError:
+        return ""
+
+
+def parse_json(text: str) -> Table:
+    """An object in JSON, which may have comments and trailing commas. Raises `ValueError`."""
+    text = re.sub(rf"{_STRING}|//[^\n]*|/\*.*?\*/", lambda found: found[1] or " ", text, flags=re.DOTALL)
+    text = re.sub(rf"{_STRING}|,(?=\s*[}}\]])", lambda found: found[1] or "", text)
+    if not text.lstrip().startswith("{"):
+        raise ValueError("it is not a JSON object")
+    return json.loads(text)
+
+
+def read_table(path: Path) -> Table:
+    """A file of settings, by its suffix. Empty if it is invalid, which the coding agent reports itself."""
+    try:
+        if path.suffix == ".plist":
+            return table(plistlib.loads(path.read_bytes()))
+        return tomllib.loads(read_text(path)) if path.suffix == ".toml" else parse_json(read_text(path))
+    except (OSError, ValueError):
+        return {}
+
+
+def read_markdown(path: Path) -> tuple[dict[str, str], str]:
+    """The simple fields of a file's front matter, and its text."""
+    found = re.match(r"---[^\n]*\n(.*?)^---[^\n]*\n?(.*)", read_text(path), re.DOTALL | re.MULTILINE)
+    header, text = found.groups() if found else ("", "")
+    fields = re.findall(r"^[\"']?(\w+)[\"']?:\s*(.*?)(?: +#.*)?$", header, re.MULTILINE)
+    return {name: value.strip().strip("\"'") for name, value in fields}, text.strip()
+
+
+def table(value: Any, *keys: str) -> Table:
+    """The table at these keys. Empty if something else is there."""
+    if not isinstance(value, dict):
+        return {}
+    found: Any = value
+    return table(found.get(keys[0]), *keys[1:]) if keys else found
+
+
+def merged(*layers: Mapping[str, Any]) -> Table:
+    """Later layers win, and tables are merged."""
+    result: Table = {}
+    for layer in layers:
+        for name, value in layer.items():
+            result[name] = merged(table(result, name), table(value)) if isinstance(value, dict) else value
+    return result
+
+
+def without_proxy(served: Served, *layers: Mapping[str, Any]) -> dict[str, str]:
+    """Variables that exempt the node from a proxy, beside the hosts that `layers` exempt."""
+    hosts = dict.fromkeys([*(host for layer in layers for host in _exempt(layer)), served.host])
+    return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(hosts))
+
+
+def proxies(served: Served, variables: Mapping[str, Any]) -> list[str]:
+    """The variables that send the requests for the node to a proxy."""
+    lists = [_exempt({name: variables[name]}) for name in ("NO_PROXY", "no_proxy") if name in variables]
+    if lists and all(served.host in hosts or hosts == ["*"] for hosts in lists):  # programs differ in which they read
+        return []
+    return [name for name, value in variables.items() if value and name.lower() in _PROXIES]
+
+
+def _exempt(variables: Mapping[str, Any]) -> list[str]:
+    return re.findall(r"[^,\s]+", f"{variables.get('NO_PROXY', '')},{variables.get('no_proxy', '')}")
