@@ -236,7 +236,9 @@ class AgentParts:
         )
         exchange, text_cache = network.piece_exchange(store, parts), TextCache(settings.home / TEXT_DIRECTORY)
         self.transfers = Transfers()
-        self.files = files = ModelFiles(store, text_cache, cards, transport, mesh.call, exchange, self.transfers)
+        self.files = files = ModelFiles(
+            store, text_cache, cards, transport, mesh.call, exchange, self.transfers, self._announce_models
+        )
 
         certificate = make_certificate()
         this_node = ThisNode(

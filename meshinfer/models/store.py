@@ -287,6 +287,12 @@ class ModelStore:
                 held = self._require(model_id)
                 self._rewrite(replace(held, provenance=replace(held.provenance, reason="", follows=None)))
 
+    def copy_borrowed(self, model_id: ModelId, watch: ProgressObserver) -> None:
+        """Copy the weights that are only symbolic links into Ollama's store. Raises NoRoom."""
+        if self._files(model_id).borrowed():
+            with self.making(model_id, watch):
+                self._files(model_id).copy_borrowed(watch)
+
     def make_distinct(self, model_id: ModelId) -> None:
         """Rename a stored model to its `distinct_id`. Raises as `remove`, and Refused if that id is taken."""
         with disk_errors(self.root, model_id), self.directory.lock(model_id, ProgressObserver(), 0.0):

@@ -40,6 +40,11 @@ class StoredFiles:
             try:
                 status = path.stat()
             except FileNotFoundError:
+                if path.is_symlink():
+                    raise CorruptModel(
+                        f"the weights of {self.info.card.model_id} are Ollama's file {path.readlink()}, which is missing",
+                        do="connect its disk, or pull the model with Ollama again",
+                    ) from None
                 raise self._damaged(f"{path} is missing", f"{file.size_bytes} bytes") from None
             if not stat.S_ISREG(status.st_mode) or status.st_size != file.size_bytes:
                 raise self._damaged(f"{path} has {status.st_size} bytes", f"{file.size_bytes}")

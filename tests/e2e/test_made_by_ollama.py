@@ -100,3 +100,21 @@ def test_it_answers_as_in_ollama(group: AgentGroup[OllamaOnFirst], ollama: RealO
     (stored,) = group.machines.directory.glob(f"n0/models/*{name}/model.gguf")
     assert stored.samefile(ollama.weights(name))
     assert store_state(ollama) == before
+
+
+@pytest.mark.parametrize("family", ["gemma3"])
+def test_an_own_model_outlives_ollamas_file_on_another_disk(
+    group: AgentGroup[OllamaOnFirst], ollama: RealOllama, family: str
+) -> None:
+    ollama.create("borrowed", family)
+    theirs, first = ollama.post("/api/generate", question("borrowed") | {"keep_alive": 0}), group.agents["n0"]
+    compare(first.url, "borrowed", theirs)
+    group.free()
+    (stored,) = group.machines.directory.glob("n0/models/*borrowed/model.gguf")
+    stored.unlink()
+    stored.symlink_to(ollama.weights("borrowed"))
+
+    assert HTTP.post(f"{first.url}/api/copy", json={"source": "borrowed", "destination": "mine"}).is_success
+    wait_for("the weights are copied", 30, lambda: not stored.is_symlink())
+    assert ollama.run("rm", "borrowed").returncode == 0
+    compare(first.url, "mine", theirs)

@@ -5,7 +5,7 @@
 | text | copied as UTF-8, without a byte order mark and with line feeds |
 | weights, on APFS, Btrfs or XFS | cloned: the data is shared until one of the two files is changed |
 | weights in the hub's cache, or in the store of Ollama or LM Studio | hard-linked: these programs replace files, and never edit them |
-| Ollama's, on another disk or of its service's user | a symbolic link while the model follows Ollama, which deletes both |
+| Ollama's, on another disk or of its service's user | a symbolic link while the model follows Ollama and no own model needs it |
 | other weights | copied |
 """
 
@@ -89,9 +89,9 @@ def take_file(
         if name.endswith(_WEIGHTS):
             if (is_immutable or _is_download(path)) and link(path.resolve(), target):
                 return
-            if staging.provenance.follows and path.name.startswith("sha256-") and symlink(path.resolve(), target):
-                return
             if _is_stored(path, name, staging, watch):
+                return
+            if staging.provenance.follows and path.name.startswith("sha256-") and symlink(path.resolve(), target):
                 return
         require_free(staging.root, status.st_size, f"copying {path.name}")
         with path.open("rb") as source, unfinished.open("wb") as copy:
@@ -112,6 +112,7 @@ def _is_stored(path: Path, name: str, staging: PartialModel, watch: ProgressObse
     """Take the file from the version that this pull replaces if it is the same there, which needs no disk space."""
     stored, _ = staging.reusable.get(name, (None, ""))
     # Earlier releases linked to the user's files.
-    if stored is None or stored.stat().st_nlink > 1 or stored.stat().st_size != path.stat().st_size:
+    if stored is None or stored.is_symlink() or stored.stat().st_nlink > 1:
         return False
-    return staging.reuse(name, sha256_of(path, watch))
+    is_as_long = stored.stat().st_size == path.stat().st_size
+    return is_as_long and staging.reuse(name, blob_digest(path) or sha256_of(path, watch))

@@ -105,8 +105,9 @@ class ModelFiles:
         call: Call,
         exchange: PieceExchange | None = None,
         transfers: Transfers | None = None,
+        announce: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
-        self._store = store
+        self._store, self._announce = store, announce
         self._transfers = transfers or Transfers()
         self._exchange = exchange
         self._text_cache = text_cache
@@ -317,6 +318,7 @@ class ModelFiles:
                 await trio.to_thread.run_sync(
                     correct, self._store, model_id, ProgressObserver(), abandon_on_cancel=True
                 )
+                await self._announce()  # the plan looks for the new digest on this node's card
             self._corrected.add(model_id)
         try:
             return await self._text_directory(model_id)

@@ -27,12 +27,14 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import next_tick
 from meshinfer.models.deletion import delete_here, has_own_models, readable_manifest
 from meshinfer.models.manifest import FollowedSource, Manifest
+from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull_process import follow_in_process, pull_in_process
 from meshinfer.models.sources.followed import source_now
 from meshinfer.models.sources.ollama import lacks_recipe
 from meshinfer.models.sources.ollama_store import present_manifest, read_ollama_manifest
 from meshinfer.models.sources.other_stores import OLLAMA
 from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.whole_files import cancellable
 from meshinfer.models.versions import versions_in
 from meshinfer.serving.model_files.deletions import IDLE_SECONDS, ModelDeletions
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
@@ -50,6 +52,7 @@ REPLY_SECONDS = 0.5
 """The most that a node which does not reply delays a request."""
 RETRY_SECONDS = 60.0
 """A failed update is repeated after this time, which doubles with each failure, or when its source changes again."""
+_COPY_RETRY_SECONDS = 3600.0
 _ANNOUNCE_SECONDS = 5.0
 _POLL_SECONDS = 0.2
 
@@ -102,6 +105,7 @@ class FollowedModels:
         """Poll the sources and run the updates, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._add_recipes)
+            nursery.start_soon(self._secure_own_models)
             while True:
                 own = self._node.own_card()
                 for version in own.versions:
@@ -127,6 +131,22 @@ class FollowedModels:
                 await self._announce()
             except (MeshinferError, OSError) as error:
                 log.warning("%s stays without Ollama's template until the next start: %s", model_id, error)
+
+    async def _secure_own_models(self) -> None:
+        """Copy the linked weights that own models need, because `ollama rm` would delete them."""
+        failed_at: dict[ModelId, float] = {}
+        while not (own := self._node.own_card()).main_node_id:
+            for model_id in (version.model_id for version in own.versions if version.is_followed):
+                is_due = trio.current_time() > failed_at.get(model_id, -math.inf) + _COPY_RETRY_SECONDS
+                if is_due and has_own_models(model_id, self._registry.records):
+                    try:
+                        await trio.to_thread.run_sync(
+                            self._store.copy_borrowed, model_id, cancellable(ProgressObserver())
+                        )
+                    except (MeshinferError, OSError) as error:
+                        log.warning("own models that are made from %s still need Ollama's file: %s", model_id, error)
+                        failed_at[model_id] = trio.current_time()
+            await trio.sleep_until(next_tick(LOOK_SECONDS))
 
     async def wait_until_current(self, model_id: ModelId) -> bool:
         """Wait until the mesh's version of a model matches its source. Returns False at once if it follows none.

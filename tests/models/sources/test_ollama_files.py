@@ -10,7 +10,8 @@ import pytest
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.models.pull import pull
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.pull import follow, pull
 from meshinfer.models.sources import local_files
 from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ModelChunkRequest
@@ -41,6 +42,21 @@ def test_weights_that_cannot_be_linked_are_copied_only_by_a_pull(
 
     pull("seeing:latest", store, lambda _: None)
     assert ollama.run("rm", "seeing").returncode == 0
+    store.verify(model_id, deep=True)
+
+
+def test_an_update_keeps_a_stored_copy(ollama: RealOllama, store: ModelStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    ollama.create("copied", "gemma4")
+    for name in ("clone", "link"):
+        monkeypatch.setattr(local_files, name, lambda *_: False)
+    model_id = pull("copied:latest", store, lambda _: None, check_for_update=False).card.model_id
+    store.copy_borrowed(model_id, ProgressObserver())
+    ollama.create("copied", "gemma4", "SYSTEM Be brief.")
+    monkeypatch.setattr(local_files, "sha256_of", None)  # the blob's name has it
+    before = store.info(model_id)
+    follow(model_id, store, ProgressObserver())
+    assert store.info(model_id) != before
+    assert ollama.run("rm", "copied").returncode == 0
     store.verify(model_id, deep=True)
 
 
