@@ -34,7 +34,7 @@ class ExactPrompt:
 
 @dataclass(frozen=True, slots=True)
 class Tools:
-    """The functions that the model may call."""
+    """The functions in the prompt, and which of them the model may call."""
 
     definitions: tuple[Mapping[str, Any], ...]
     """In OpenAI's format: `{"type": "function", "function": {"name": …, "description": …, "parameters": schema}}`."""
@@ -44,6 +44,14 @@ class Tools:
     """The completion must be a call of this function."""
     parallel: bool = True
     """The completion may have several calls."""
+    allowed: tuple[str, ...] | None = None
+    """The names of those that it may call; None: all. The others stay in the prompt, which keeps its cached prefix."""
+
+    @property
+    def usable(self) -> tuple[Mapping[str, Any], ...]:
+        """The definitions of the functions that the completion may call."""
+        names = self.allowed if self.only is None else (self.only,)
+        return tuple(tool for tool in self.definitions if names is None or tool["function"]["name"] in names)
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,8 +23,10 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
+from meshinfer.api.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
 from meshinfer.api.call_stream import until_broken_call
 from meshinfer.api.client_keys import require_share
+from meshinfer.api.conversation_dates import ConversationDates
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
@@ -45,7 +47,7 @@ from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import TEMPLATE_TIME, TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.wire.images import Image
 from meshinfer.wire.model_records import ModelSettings
@@ -114,6 +116,8 @@ class Generation:
         """See `GenerateRequest.stores_cache`."""
         self.own_settings = ModelSettings()
         """The settings of the own model that the request names."""
+        self.dates, self.recent_prompts = ConversationDates(), RecentPrompts()
+        """An agent replaces them by those that its requests share."""
         self.given: Mapping[str, Any] = ask.sampling
         """The parameters that the request sets itself (`model_defaults`)."""
         self._backend, self._library, self._metrics = backend, library, metrics
@@ -240,7 +244,7 @@ class Generation:
         raise DeadlineExceeded(f"the prompt was not tokenised within {seconds:.0f} s", do="try again")
 
     async def _prepare(self, images: LaidOutImages) -> PreparedSessions:
-        ask = self.ask
+        ask = sent = self.ask
         card = await self._backend.model_card(ask.model_id)
         if not ask.unload:  # `ollama stop` asks for it in this way
             require_language_model(card)
@@ -256,7 +260,8 @@ class Generation:
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
         salt = self.client_key_id if self.stores_cache else None
-        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget, images, salt)
+        dated = await self._with_date(ask, sent.messages) if model.prints_date and ask.messages else ask
+        tokenise = partial(tokenised_prompts, dated, model, card.vocab_size, seed, most_tokens, budget, images, salt)
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
             prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
@@ -280,6 +285,7 @@ class Generation:
             )
         examples = sum(role != "system" for role, _ in own.messages)  # they go first, and the client has not sent them
         self._dropped_messages = max(0, prompts[0].dropped_messages - examples)
+        await self._explain_miss(replace(ask, messages=sent.messages), prompts)
         workload, files = self._workload(card), {image.digest: image for image, _ in images}
         for token_id, _ in ask.sampling.get("logit_bias", ()):
             if token_id >= card.vocab_size:
@@ -327,6 +333,28 @@ class Generation:
         echoes = tuple(prompt.echo for prompt in prompt_by_completion)
         return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model))
 
+    async def _with_date(self, ask: GenerationInput, messages: Sequence[Mapping[str, Any]]) -> GenerationInput:
+        stores = self.stores_cache and not ask.only_counted
+        start_of = partial(self.dates.start_of, messages, self.client_key_id, stores=stores)
+        start = await trio.to_thread.run_sync(start_of, abandon_on_cancel=True)
+        return replace(ask, template_arguments={TEMPLATE_TIME: start.isoformat(), **ask.template_arguments})
+
+    async def _explain_miss(self, ask: GenerationInput, prompts: Sequence[Prompt]) -> None:
+        ids, dropped = prompts[0].token_ids, prompts[0].dropped_messages
+        # The prompts of a batch and of fill-in-the-middle are no turns of a conversation.
+        if (
+            len(ids) < LEAST_LOST_TOKENS
+            or len(prompts) > 1
+            or ask.suffix
+            or ask.exact_prompt
+            or ask.max_new_tokens == 0
+        ):
+            return
+        explain = partial(self.recent_prompts.explain, ask, ids, dropped, self.client_key_id, stores=self.stores_cache)
+        if explanation := await trio.to_thread.run_sync(explain, abandon_on_cancel=True):
+            log.info("%s: %s", ask.model_id, explanation)
+            self._warnings.append(explanation)
+
     async def _thinking_budget(self, model: TextSide) -> ThinkingBudget | None:
         if self.ask.thinking_budget is None:
             return None
@@ -368,7 +396,7 @@ class Generation:
             prepared.stops,
             channels=not (self.ask.prompts or self.ask.exact_prompt),
             prompt_ids=request.prompt_ids,
-            tools=tools.definitions if tools else (),
+            tools=tools.definitions if tools and tools.usable else (),
             parallel_calls=tools is None or tools.parallel,
             stop_token_ids=request.stop_token_ids,
             continues=bool(self.ask.prompts),

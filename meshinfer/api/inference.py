@@ -20,7 +20,9 @@ from meshinfer.api.admin.recent_requests import RecentRequests, client_key, clie
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
+from meshinfer.api.cache_misses import RecentPrompts
 from meshinfer.api.client_keys import client_key_id, needs_owner
+from meshinfer.api.conversation_dates import ConversationDates
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.errors import NotFound
@@ -39,6 +41,7 @@ from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenize import TokenisingApi
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import SessionId
+from meshinfer.caches.store import cache_directory
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.text.library import TextLibrary
@@ -80,6 +83,8 @@ class InferenceApi:
         self._responses = ResponsesApi()
         self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
+        self._dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
+        self._recent_prompts = RecentPrompts()
 
     def routes(self) -> list[Route]:
         adapters = {**ADAPTERS, "/v1/responses": self._responses.adapt}
@@ -129,6 +134,7 @@ class InferenceApi:
                 images=self._images,
                 client_key_id=key_id,
             )
+            generation.dates, generation.recent_prompts = self._dates, self._recent_prompts
             generation.given = given_parameters(given)
             if meant:
                 generation.own_settings = meant.settings

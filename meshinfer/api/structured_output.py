@@ -1,7 +1,7 @@
 """Structured output: selects the grammar for a completion from the request's format and tools, and checks the result.
 
 Calls that the model chooses freely have no grammar. One would forbid valid calls with another order of keys, and make
-a speculative step wait for the GPU once per draft token.
+a speculative step wait for the GPU once per draft token. A prompt with tools that the model must not call does need one.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from meshinfer.api.dialect import AnswerEnd, GenerationInput
+from meshinfer.api.dialect import AnswerEnd, GenerationInput, Tools
 from meshinfer.api.errors import SchemaViolation
 from meshinfer.base.errors import BadInput
 from meshinfer.text.completion import TextAnswer, TextDelta
@@ -32,10 +32,13 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     """
     tools, asked = ask.tools if is_chat else None, ask.answer_format
     must_call = tools is not None and (tools.required or tools.only is not None)
-    for function in (tool["function"] for tool in (tools.definitions if tools else ())):
+    definitions = tools.usable if tools else ()
+    # Without a stop token there is no grammar, and forbidden calls stay text or are rejected by `OutputCheck`.
+    is_limited = tools is not None and len(definitions) < len(tools.definitions) and bool(model.stop_token_ids)
+    for function in (tool["function"] for tool in definitions):
         if function.get("strict"):
             require_checkable(json.dumps(function["parameters"]), f"the tool {function['name']}")
-    if (asked is None and not must_call) or ask.only_counted:
+    if (asked is None and not must_call and not is_limited) or ask.only_counted:
         return ""
     if not model.stop_token_ids:
         raise BadInput(f"{ask.model_id} has no end-of-sequence token, so structured output is not possible")
@@ -44,16 +47,20 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
         require_checkable(asked.source, "the response")
     if not is_chat:
         return text
-    definitions = tools.definitions if tools else ()
-    if tools and tools.only is not None:
-        definitions = [tool for tool in definitions if tool["function"]["name"] == tools.only]
     # A client that names one function expects one call of it.
     parallel = tools is not None and tools.parallel and tools.only is None
     thinks = (ask.template_arguments or {}).get("enable_thinking") is not False
     last = ask.messages[-1] if ask.continues_last and ask.messages else {}
     continues = last.get("role") == "assistant" and bool(last.get("content")) and not last.get("tool_calls")
     grammar = answer_grammar(
-        model, prompt_ids, text=text, tools=definitions, parallel_calls=parallel, thinks=thinks, continues=continues
+        model,
+        prompt_ids,
+        text=text,
+        tools=definitions,
+        parallel_calls=parallel,
+        thinks=thinks,
+        continues=continues,
+        any_text=asked is None and not must_call,
     )
     if len(grammar) > MAX_GRAMMAR_CHARS:
         raise BadInput(
@@ -68,9 +75,10 @@ class OutputCheck:
     """Checks one completion against its schemas. A violation raises SchemaViolation under `strict`, and else warns."""
 
     def __init__(self, ask: GenerationInput, warn: Callable[[str], None]) -> None:
-        asked, tools = ask.answer_format, ask.tools.definitions if ask.tools else ()
+        asked, tools = ask.answer_format, ask.tools or Tools(())
         self._format = asked if asked and asked.kind == "json_schema" else None
-        self._functions = {tool["function"]["name"]: tool["function"] for tool in tools}
+        self._functions = {tool["function"]["name"]: tool["function"] for tool in tools.usable}
+        self._forbidden = {tool["function"]["name"] for tool in tools.definitions} - self._functions.keys()
         self._warn = warn
         self._text: list[str] = []
 
@@ -82,6 +90,8 @@ class OutputCheck:
             if function := self._functions.get(call.name):
                 source, is_strict = json.dumps(function.get("parameters") or {}), bool(function.get("strict"))
                 await self._check(f"call of {call.name}", source, call.arguments, is_strict=is_strict)
+            elif call.name in self._forbidden:
+                raise SchemaViolation(f"the model called {call.name}, which 'tool_choice' forbids", do="try again")
             else:
                 self._warn(f"the model called {call.name[:100]}, which the request does not define")
 

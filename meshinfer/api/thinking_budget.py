@@ -46,7 +46,8 @@ def budget_of(ask: GenerationInput, model: TextSide) -> ThinkingBudget | None:
     if not end:
         return None
     # The header of visible text rules out a call.
-    texts = end if ask.tools else end + text_header, end if ask.tools and ask.tools.required else end + text_header
+    may_call = ask.tools and ask.tools.usable
+    texts = end if may_call else end + text_header, end if ask.tools and ask.tools.required else end + text_header
     closing_ids, final_ids = (model.encode_text(text, add_special=False) for text in texts)
     return ThinkingBudget(max(ask.thinking_budget, 1), closing_ids, final_ids)
 

@@ -23,6 +23,9 @@ _MARKER_TOKENS = 16
 MAX_BIASED_TOKENS = 1024
 """The limit of `wire.records.Sampling`."""
 
+TEMPLATE_TIME = "meshinfer_time"
+"""An argument of every chat template: the local time that it prints instead of the current one, in ISO format."""
+
 EncodedInput = tuple[tuple[int, ...], int, int]
 """The fields of `wire.embeddings.EmbedderInput`, and the number of tokens before truncation."""
 
@@ -40,6 +43,8 @@ class TextSide:
     answers_in_channels: bool
     """The model responds in several messages, not all of which are visible."""
     has_chat_template: bool
+    prints_date: bool = False
+    """Its chat template reads the clock (`TEMPLATE_TIME`)."""
     usual_sampling: Mapping[str, Any]
     """What its authors recommend for fields of `wire.records.Sampling`, such as the temperature. May be empty."""
     _special_text: Mapping[int, str]
@@ -227,6 +232,7 @@ _FOR_ANSWERS = (
     "vocab_size",
     "answers_in_channels",
     "has_chat_template",
+    "prints_date",
     "usual_sampling",
     "_special_text",
     "_token_bytes",

@@ -25,8 +25,11 @@ prompt takes up to seconds, so callers do that in a thread. Code that comes with
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -50,7 +53,7 @@ from meshinfer.text.go_template.chat import GoChatTemplate
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
-from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
+from meshinfer.text.interface import MAX_BIASED_TOKENS, TEMPLATE_TIME, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
 from meshinfer.text.ollama_templates import chosen_templates
@@ -68,6 +71,9 @@ MAX_STOP_TOKEN_IDS = 64
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""
+
+_READS_CLOCK = re.compile(r"\b(strftime_now|datetime|currentDate|yesterdayDate)\b")
+_template_time = ContextVar[datetime | None]("template_time", default=None)
 
 
 class TextModel(TextSide):
@@ -109,6 +115,7 @@ class TextModel(TextSide):
         self.max_context_tokens = max_context_tokens
         self.vocab_size = self._tokenizer.size
         self.has_chat_template = template is not None
+        self.prints_date = any(_READS_CLOCK.search(each.source) for each in (template, tool_template) if each)
         self.usual_sampling = usual_sampling or {}
         self._template = template
         self._tool_template = tool_template or template
@@ -149,9 +156,13 @@ class TextModel(TextSide):
         stops = _stop_ids(tokenizer, config, generation_config, names)
         stops = stops or _stop_ids(tokenizer, {"eos_token_id": defaults.get("eos_token_ids")}, {}, {})
         stops = list(dict.fromkeys([*stops, *(llama.end_ids if llama else ())]))
-        chat, tools = _templates(directory, tokenizer_config, defaults, names, clock)
+
+        def template_clock() -> datetime:
+            return _template_time.get() or clock()
+
+        chat, tools = _templates(directory, tokenizer_config, defaults, names, template_clock)
         if chat is None and (source := deepseek_template(str(config.get("model_type")))):
-            chat = ChatTemplate(source, names, clock)
+            chat = ChatTemplate(source, names, template_clock)
         parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
         return cls(
             tokenizer,
@@ -266,7 +277,8 @@ class TextModel(TextSide):
         end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
         if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
-        rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments))
+        with _clock_at((template_arguments or {}).get(TEMPLATE_TIME)):
+            rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments))
         rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         if shown is None:
@@ -369,6 +381,19 @@ class _Vocabulary:
         if token_id is None:
             raise KeyError(token)
         return token_id
+
+
+@contextmanager
+def _clock_at(time: object) -> Generator[None]:
+    """Set the templates' clock for this thread, unless `time` is None."""
+    try:
+        earlier = _template_time.set(None if time is None else datetime.fromisoformat(str(time)))
+    except ValueError:
+        raise BadInput(f"the template argument {TEMPLATE_TIME!r} is no time", expected="ISO 8601") from None
+    try:
+        yield
+    finally:
+        _template_time.reset(earlier)
 
 
 def _llama_tokenizer(directory: Path, settings: Mapping[str, Any], secret: str) -> LlamaTokenizer | None:

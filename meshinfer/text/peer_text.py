@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
@@ -42,6 +42,7 @@ class _Facts(TypedDict):
     vocab_size: int
     answers_in_channels: bool
     has_chat_template: bool
+    prints_date: NotRequired[bool]
     usual_sampling: dict[str, int | float | tuple[tuple[int, float], ...]]
     _special_text: dict[int, str]
     _token_bytes: _Table

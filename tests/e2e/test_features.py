@@ -234,6 +234,18 @@ def test_three_protocols_get_structured_output_with_an_8_bit_cache(mesh: LocalMe
         assert json.loads(text) in ({"colour": "red"}, {"colour": "blue"})
 
 
+def test_a_summary_without_calls_is_cached_and_a_miss_is_explained(mesh: LocalMesh, tmp_path: Path) -> None:
+    template = "{{ strftime_now('%X.%f') }}{{ tools | tojson }}{% for each in messages %}{{ each.content }}{% endfor %}"
+    model = add(mesh, language_model(tmp_path / "dated", chat_template=template))
+    read, write = ({"type": "function", "function": {"name": name}} for name in ("read", "write"))
+    first = chat(mesh, model, question(400), tools=[read])["usage"]
+    turns = question(400), {"role": "assistant", "content": "Done."}, question(20)
+    summary = chat(mesh, model, *turns, tools=[read], tool_choice="none")
+    assert summary["usage"]["prompt_tokens_details"]["cached_tokens"] > first["prompt_tokens"] - 32
+    (warning,) = chat(mesh, model, *turns, tools=[read, write])["warnings"]
+    assert warning.endswith("tools changed")
+
+
 def test_a_split_model_sees_an_image_in_three_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
     pytest.importorskip("mlx_vlm")
     model = add(mesh, write_model(tmp_path / "seeing", "qwen3_5"))

@@ -275,6 +275,27 @@ def test_grammars_allow_turns(case: str):
     _check_all(f"allow {case}", check)
 
 
+def test_text_grammar_allows_no_call_but_the_chosen():
+    text, call, other = "A <b> {x} [1] to do.\nNext", ("save", {"body": "a"}), ("grep", {"word": "a"})
+
+    def check(family: Family) -> None:
+        model = family.model
+
+        def allows(tools: Sequence[Any], content: str, calls: Calls, thinks: bool) -> bool:
+            grammar = answer_grammar(model, family.prompt_ids[thinks], thinks=thinks, tools=tools, any_text=True)
+            ids = list(model.encode_text(family.completion(content, calls, thinks=thinks).rstrip(), add_special=False))
+            return LLMatcher(family.vocabulary, grammar, log_level=0).try_consume_tokens(ids) == len(ids)
+
+        for thinks in (False, True):
+            assert allows((), text, (), thinks), "text"
+            assert not allows((), "", [call], thinks), "a call"
+            assert allows(TOOLS[:1], "", [call], thinks), "the chosen call"
+            assert not allows(TOOLS[:1], "", [other], thinks), "another call"
+        assert model.answers_in_channels or allows(TOOLS[:1], "I look.", [call], False), "a remark"
+
+    _check_all("limit calls", check)
+
+
 UNUSUAL_SWITCHES = {
     "ByteDance-Seed-OSS",
     "Cohere2MoE",

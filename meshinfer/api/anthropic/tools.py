@@ -31,7 +31,7 @@ class ToolChoice(Tolerant):
 def callable_tools(
     tools: Sequence[Mapping[str, Any]], choice: ToolChoice, messages: Sequence[Mapping[str, Any]]
 ) -> Tools | None:
-    """The functions that the model may call; None if there are none.
+    """The functions that the model sees; None if there are none.
 
     Raises:
         BadParameter: a definition is malformed, a tool is not supported, or `choice` demands one that is not there.
@@ -41,7 +41,7 @@ def callable_tools(
         raise BadParameter(
             "tool_choice", "'tool_choice' requires a tool call, but no tool is defined", do="add 'tools'"
         )
-    if not definitions or choice.type == "none":
+    if not definitions:
         return None
     visible = {
         tool["name"]: None for tool in tools if tool.get("name") in definitions and not tool.get("defer_loading")
@@ -64,6 +64,7 @@ def callable_tools(
         required=choice.type in ("any", "tool"),
         only=only,
         parallel=not choice.disable_parallel_tool_use,
+        allowed=() if choice.type == "none" else None,
     )
 
 

@@ -54,7 +54,7 @@ class _Choice:
 
 
 def tools_of(tools: Sequence[ToolDefinition], choice: Any, *, parallel: bool) -> Tools | None:
-    """The tools of a request; None if the model may call none.
+    """The tools of a request; None if it has none.
 
     Raises:
         UnsupportedParameter: a tool is not a function.
@@ -75,19 +75,18 @@ def functions_of(functions: Sequence[FunctionDefinition], choice: Any) -> Tools 
 
 
 def chosen(functions: Sequence[FunctionDefinition], given: Any, param: str, *, parallel: bool) -> Tools | None:
-    """The functions that the model may call, as the client chose in the field `param`. Raises BadParameter."""
+    """The functions, with those that the model may call as the client chose in the field `param`. Raises BadParameter."""
     choice = _parse_choice(given, param)
     names = {function.name for function in functions}
     for name in (*(choice.allowed or ()), *([choice.only] if choice.only else ())):
         if name not in names:
             raise BadParameter(param, f"'{param}' names {shown(name)}", expected="a function that the request defines")
-    allowed = [function for function in functions if choice.allowed is None or function.name in choice.allowed]
-    if choice.mode == "required" and not allowed:
+    if choice.mode == "required" and not (names if choice.allowed is None else choice.allowed):
         raise BadParameter(param, f"'{param}' requires a tool call, but no function is defined", do="add 'tools'")
-    if choice.mode == "none" or not allowed:
+    if not functions:
         return None
-    definitions = tuple(map(_for_template, allowed))
-    return Tools(definitions, required=choice.mode == "required", only=choice.only, parallel=parallel)
+    definitions, limit = tuple(map(_for_template, functions)), () if choice.mode == "none" else choice.allowed
+    return Tools(definitions, required=choice.mode == "required", only=choice.only, parallel=parallel, allowed=limit)
 
 
 def _parse_choice(given: Any, param: str) -> _Choice:

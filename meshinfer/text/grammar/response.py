@@ -17,7 +17,7 @@ from typing import Any
 from meshinfer.text.grammar.compiler import ANYTHING, Lark
 from meshinfer.text.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.interface import TextSide
-from meshinfer.text.tool_calls.formats import INKLING, CallFormat
+from meshinfer.text.tool_calls.formats import FUNCTION_TAG, INKLING, PYTHON_TAG, CallFormat
 from meshinfer.text.tool_calls.grammar import call_rules
 
 _CHANNEL = "<|channel|>"
@@ -48,6 +48,7 @@ def answer_grammar(
     parallel_calls: bool = True,
     thinks: bool = True,
     continues: bool = False,
+    any_text: bool = False,
 ) -> str:
     """A grammar for the completion to a conversation.
 
@@ -59,6 +60,7 @@ def answer_grammar(
         parallel_calls: allow several calls.
         thinks: False if the request has switched thinking off. Some prompts say that only in their system message.
         continues: the prompt ends with the beginning of the assistant's text.
+        any_text: in place of `text`, allow any text that begins no call, also around calls of `tools`.
     """
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
@@ -67,12 +69,20 @@ def answer_grammar(
     if text:
         # Only JSON stays valid after the whitespace with which some reasoning models begin, unless the prompt has that already.
         has_space = is_closed and model.prompt_text(prompt_ids[-1:])[-1:].isspace()
-        choices.append(_text_message(model, lark, allows_space="json_schema" in visible and not has_space))
+        choices.append(_text_message(model, lark, "@text", allows_space="json_schema" in visible and not has_space))
+    elif any_text:
+        rules += _prose_rules(model.call_format)
+        choices.append(_text_message(model, lark, "prose", allows_space=False))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
         form = _in_messages(model.call_format) if names_recipients else model.call_format
         space = "" if model.answers_in_channels or form == INKLING else _SPACE
-        choices.append(f"{space} {_wrapped('calls', _AROUND_CALLS, model, lark)}")
+        calls = _wrapped("calls", _AROUND_CALLS, model, lark)
+        if any_text and not model.answers_in_channels:
+            calls = (
+                f"({choices[0]} {lark.literal(ROLE)})? {calls}" if form == INKLING else f"{choices[0]} {calls} prose"
+            )
+        choices.append(f"{space} {calls}")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
     if is_closed or (continues and not model.begins_reasoning(prompt_ids)):
         before = _first_space(model)
@@ -85,6 +95,24 @@ def answer_grammar(
     if text:
         grammars.append({**visible, "name": "text"})
     return json.dumps({"grammars": grammars}, ensure_ascii=False)
+
+
+def _prose_rules(form: CallFormat) -> list[str]:
+    """The rule `prose`: a text without the markers that begin a call.
+
+    The lexer takes the longest match and never backs up. So each character that may begin a marker begins a new lexeme.
+    """
+    markers = [*filter(None, (form.start, form.plain_start, form.bare_start * ("<" in form.bare_start)))]
+    markers += [PYTHON_TAG, FUNCTION_TAG] * form.is_first
+    if form.start.count("<") > 1:  # MiniMax M3's would span several lexemes
+        markers.append(form.start[form.start.rindex("<") :])
+    firsts = "".join(sorted({rf"\x{{{ord(marker[0]):x}}}" for marker in markers}))
+    calls = " | ".join(json.dumps(marker, ensure_ascii=False) for marker in markers)
+    return [
+        "prose: PROSE_START? PROSE_PIECE*",
+        f"PROSE_START: /[^{firsts}]+/",
+        f"PROSE_PIECE: /[{firsts}][^{firsts}]*/ & ~(({calls}) {ANYTHING})",
+    ]
 
 
 def _in_messages(form: CallFormat) -> CallFormat:
@@ -127,15 +155,15 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
     return f"({_SPACE} ({lark.literal(begin)} {'reasoning' if thinks else f'{_SPACE} {nothing}'} | {nothing}))?"
 
 
-def _text_message(model: TextSide, lark: Lark, *, allows_space: bool) -> str:
-    """The visible text, with the markers of its message if the model writes any."""
+def _text_message(model: TextSide, lark: Lark, text: str, *, allows_space: bool) -> str:
+    """The visible text, which matches the expression `text`, with the markers of its message if the model writes any."""
     if model.answers_in_channels:
         header = "<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>"
-        return f"{lark.literal(header)} @text"
+        return f"{lark.literal(header)} {text}"
     if model.call_format == INKLING:
-        return f"{lark.literal(TEXT)} @text {lark.literal(END)}"
+        return f"{lark.literal(TEXT)} {text} {lark.literal(END)}"
     space = _SPACE if allows_space and model.reasoning_markers else ""
-    return f"{space} {_wrapped('@text', _AROUND_TEXT, model, lark)}"
+    return f"{space} {_wrapped(text, _AROUND_TEXT, model, lark)}"
 
 
 def _wrapped(expression: str, around: Mapping[str, tuple[str, str]], model: TextSide, lark: Lark) -> str:

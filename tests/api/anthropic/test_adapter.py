@@ -186,8 +186,7 @@ def test_tool_choice(choice: dict[str, Any], expected: Any):
     assert tools.definitions == ({"type": "function", "function": function},)
 
 
-def test_tools_that_may_not_be_called_are_not_offered():
-    assert _input(tools=[WEATHER], tool_choice={"type": "none"}).tools is None
+def test_hosted_tools_are_not_offered():
     assert _tool_names(tools=[WEATHER, {"type": "web_search_20250305", "name": "web_search"}]) == ["weather"]
 
 

@@ -98,8 +98,7 @@ def test_parameters_without_effect_are_accepted():
     harmless = {name: values[0] for name, values in NOT_SERVED.items() if values}
     for extra in (
         {**harmless, **dict.fromkeys(IGNORED, "anything")},
-        {"tools": [{"type": "function", "function": {"name": "f"}}], "tool_choice": "none"},
-        {"functions": [{"name": "f"}], "function_call": "none"},
+        {"tool_choice": "none"},
         {"tools": [], "tool_choice": "auto", "parallel_tool_calls": False, "response_format": {"type": "text"}},
         {"stream_options": {"include_usage": True}, "top_logprobs": 0, "logprobs": False},
         {"max_tokens": -1},
@@ -174,7 +173,7 @@ def _named(*names: str) -> list[dict[str, Any]]:
     [
         ({}, (["f", "g"], False, None, True)),
         ({"tool_choice": "required"}, (["f", "g"], True, None, True)),
-        ({"tool_choice": _named("g")[0]}, (["f", "g"], True, "g", True)),
+        ({"tool_choice": _named("g")[0]}, (["g"], True, "g", True)),
         ({"parallel_tool_calls": False}, (["f", "g"], False, None, False)),
         (
             {"tool_choice": {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": _named("g")}}},
@@ -189,7 +188,7 @@ def _named(*names: str) -> list[dict[str, Any]]:
 def test_tools_and_the_choice_between_them(fields: dict[str, Any], expected: tuple[Any, ...]):
     tools = to_ask(parse_chat({**BASE, "tools": _named("f", "g"), **fields})).tools
     assert tools is not None
-    names = [tool["function"]["name"] for tool in tools.definitions]
+    names = [tool["function"]["name"] for tool in tools.usable]
     assert (names, tools.required, tools.only, tools.parallel) == expected
 
 

@@ -1,0 +1,112 @@
+"""Explains why a prompt that nearly matches a recent one misses the prefix cache. Pure.
+
+Prompts are compared as tokens, because that is what the cache does. Digests of the two requests then name the cause, so an
+explanation quotes nothing. A new conversation that only shares the system prompt is no near match: its rest does not recur.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from meshinfer.api.dialect import GenerationInput
+from meshinfer.base.ids import digest_hex
+
+LEAST_LOST_TOKENS = 128
+"""Smaller misses are not reported."""
+_NEAR_SHARE = 0.6
+"""A near match has this share of the earlier prompt, in any place."""
+_MOST_PROMPTS = 16
+"""One of 100,000 tokens takes 400 KB."""
+_SAMPLES, _SAMPLE_TOKENS, _TOKEN_BYTES = 32, 16, 4
+_ROLES = ("system", "developer", "user", "assistant", "tool")
+
+
+def digest_of(value: object) -> str:
+    """The digest of messages, tools or a template's arguments. The order of keys counts, because templates keep it."""
+    return digest_hex(json.dumps(value, default=_attachment).encode())
+
+
+def _attachment(part: object) -> str:
+    return str(getattr(part, "data", type(part).__name__))
+
+
+@dataclass(frozen=True, slots=True)
+class _Prompt:
+    owner: tuple[str, str]
+    """The model and the client key."""
+    tokens: bytes
+    tools: str
+    arguments: str
+    messages: tuple[str, ...]
+    dropped_messages: int
+
+    @property
+    def length(self) -> int:
+        return len(self.tokens) // _TOKEN_BYTES
+
+    def common_tokens(self, other: _Prompt) -> int:
+        view = memoryview(self.tokens)
+        ends = range(_TOKEN_BYTES, len(view) + 1, _TOKEN_BYTES)
+        return bisect_left(ends, True, key=lambda end: not other.tokens.startswith(view[:end]))
+
+    def recurring_tokens(self, other: _Prompt, common: int) -> int:
+        """An estimate of how many of its tokens `other` has too, in any place."""
+        rest = self.length - common
+        firsts = (common + (rest - _SAMPLE_TOKENS) * number // (_SAMPLES - 1) for number in range(_SAMPLES))
+        samples = (self.tokens[first * _TOKEN_BYTES : (first + _SAMPLE_TOKENS) * _TOKEN_BYTES] for first in firsts)
+        return common + rest * sum(other.tokens.find(each, common * _TOKEN_BYTES) >= 0 for each in samples) // _SAMPLES
+
+
+class RecentPrompts:
+    """The latest prompt of each recent conversation that had this node as its origin. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._prompts: list[_Prompt] = []
+        self._lock = threading.Lock()
+
+    def explain(
+        self, ask: GenerationInput, token_ids: Sequence[int], dropped_messages: int, salt: str, *, stores: bool = True
+    ) -> str:
+        """Where and why the prompt of `ask` parts from a near match; empty if it has none. Call this in a thread.
+
+        Only prompts with the same `salt` are compared. With `stores`, it is kept for later ones.
+        """
+        if len(token_ids) < LEAST_LOST_TOKENS:
+            return ""
+        tools, arguments = digest_of(ask.tools and ask.tools.definitions), digest_of(dict(ask.template_arguments))
+        tokens, messages = array("I", token_ids).tobytes(), tuple(map(digest_of, ask.messages))
+        new = _Prompt((ask.model_id, salt), tokens, tools, arguments, messages, dropped_messages)
+        with self._lock:
+            earlier = [(each, each.common_tokens(new)) for each in self._prompts if each.owner == new.owner]
+            if stores:
+                continued = [each for each, common in earlier if each.length - common < LEAST_LOST_TOKENS]
+                self._prompts = [*(each for each in self._prompts if each not in continued), new][-_MOST_PROMPTS:]
+        cached = max((common for _, common in earlier), default=0)
+        needed, explanation = cached + LEAST_LOST_TOKENS, ""
+        for each, common in earlier:  # the latest wins a tie
+            recurring = each.recurring_tokens(new, common) if each.length >= needed else 0
+            if recurring >= max(needed, _NEAR_SHARE * each.length):
+                needed, causes = recurring, ", ".join(_causes(each, new, ask))
+                explanation = f"prefix cache miss after {cached} of {new.length} tokens: {causes}"
+        return explanation
+
+
+def _causes(old: _Prompt, new: _Prompt, ask: GenerationInput) -> Iterator[str]:
+    pairs = enumerate(zip(old.messages, new.messages, strict=False))
+    changed = next((index for index, (one, other) in pairs if one != other), None)
+    causes = {
+        "tools changed": old.tools != new.tools,
+        "thinking or another argument of the chat template changed": old.arguments != new.arguments,
+        "truncation dropped other messages": old.dropped_messages != new.dropped_messages,
+    }
+    yield from filter(causes.__getitem__, causes)
+    if changed is not None:
+        role = ask.messages[changed].get("role")
+        yield f"message {changed + 1}{f' ({role})' if role in _ROLES else ''} changed"
+    elif not any(causes.values()):
+        yield "the chat template renders earlier messages differently" if new.messages else "the prompt changed"
