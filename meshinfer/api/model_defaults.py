@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from meshinfer.api.billing_line import without_billing_lines
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import without_images
@@ -72,14 +73,19 @@ def with_defaults(
 
 
 def _with_conversation(ask: GenerationInput, settings: ModelSettings) -> GenerationInput:
-    """As in Ollama, a conversation that begins with a system message replaces the model's system prompt."""
-    if not ask.messages or ask.is_raw or not (settings.system or settings.messages):
+    """As in Ollama, a conversation that begins with a system message replaces the model's system prompt.
+
+    A billing line is no system prompt, so it is removed first.
+    """
+    if not ask.messages or ask.is_raw:
         return ask
-    turns = (index for index, each in enumerate(ask.messages) if each["role"] not in {"system", "developer"})
-    start = next(turns, len(ask.messages))
+    sent = tuple(without_billing_lines(ask.messages)) or ({"role": "system", "content": ""},)
+    if sent == ask.messages and not (settings.system or settings.messages):
+        return ask
+    start = next((index for index, each in enumerate(sent) if each["role"] not in {"system", "developer"}), len(sent))
     system = [("system", settings.system)] if settings.system and not start else []
     added = [{"role": role, "content": content} for role, content in (*system, *settings.messages)]
-    messages = (*ask.messages[:start], *added, *ask.messages[start:])
+    messages = (*sent[:start], *added, *sent[start:])
     plain = None if ask.plain_prompt is None else plain_text(without_images(messages, ""))
     return replace(ask, messages=messages, plain_prompt=plain)
 

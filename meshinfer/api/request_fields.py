@@ -10,6 +10,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
+from meshinfer.api.billing_line import with_ended_line
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.large_json import parse_in_steps
 from meshinfer.api.validation import shown, what_is
@@ -210,7 +211,7 @@ def join_parts(content: Any) -> Any:
             is_other = isinstance(kind, str) and not is_text
             what = f"has part {index} of type {shown(kind)}" if is_other else f"has part {index} without text"
             raise PydanticCustomError("part", "{what}", {"what": what})
-        texts.append(text)
+        texts.append(with_ended_line(text))
     return join_in_steps(texts)
 
 

@@ -10,6 +10,7 @@ import base64
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from meshinfer.api.billing_line import has_billing_line, without_billing_line
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import Content, attachment, joined, misplaced, unsupported, with_notes
 from meshinfer.api.request_fields import template_call, text_field
@@ -20,9 +21,6 @@ Block = Mapping[str, Any]
 
 SIGNATURE = "meshinfer"
 """Placeholder for Anthropic's signature of thinking blocks. Some clients drop blocks without a signature."""
-
-# Claude Code begins its system prompt with such a line. It changes between requests and is not meant for the model.
-_BILLING = "x-anthropic-billing-header:"
 
 
 def template_messages(
@@ -58,13 +56,13 @@ def template_messages(
 
 def system_text(system: Any) -> str:
     """The system prompt, which is a text or a list of blocks."""
-    texts = [_text(block, path) for path, block in blocks_of(system or "", "system")]
-    return join_in_steps([text for text in texts if not text.startswith(_BILLING)], "\n\n")
+    texts = [without_billing_line(_text(block, path)) for path, block in blocks_of(system or "", "system")]
+    return join_in_steps([*filter(None, texts)], "\n\n")
 
 
 def is_from_claude_code(system: Any) -> bool:
     """Whether this is a system prompt of Claude Code."""
-    return any(_text(block, path).startswith(_BILLING) for path, block in blocks_of(system or "", "system"))
+    return any(has_billing_line(_text(block, path)) for path, block in blocks_of(system or "", "system"))
 
 
 def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
