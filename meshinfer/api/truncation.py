@@ -1,8 +1,9 @@
 """Drops the oldest turns of a conversation that has outgrown its context. Pure.
 
-System messages and the last user message always stay. A cut lies before a user message; within the last turn it may also
-lie before an assistant message, so that an agent's long run of tool calls can continue. A tool call and its results stay or
-go together.
+System messages and the last user message always stay. So does an agent's task, unless it cannot fit beside them. Clients
+add user messages to an agent's run, such as a tool's screenshot, so the task is not always the last one. A cut lies before
+a user message; after the task it may also lie before an assistant message, so that a long run of tool calls can continue.
+A tool call and its results stay or go together.
 
 Every new cut changes the start of the prompt, and so costs a whole prefill. Therefore the cut moves in steps. Their
 positions depend only on the messages before them, so the next turns find the same cut and hit the prefix cache.
@@ -12,12 +13,14 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from itertools import accumulate
 from typing import Any
 
 from meshinfer.text.encoding import PromptTooLong
+from meshinfer.text.tool_calls.pairing import calls_of_results
 
 Messages = Sequence[Mapping[str, Any]]
 
@@ -27,6 +30,9 @@ MAX_ANSWER_ROOM_TOKENS = 4096
 _SYSTEM_ROLES = ("system", "developer")
 _MESSAGE_BYTES = 16
 """Stands for the four or five tokens that a template writes around a message."""
+_KEPT_REMARKS = 4
+_REMARK_BYTES = 2000
+"""A user's corrections during a run stay with the task: this many, of this size. More would displace the latest results."""
 
 
 def prompt_budget(usable_tokens: int, window_tokens: int, max_new_tokens: int | None) -> int:
@@ -37,13 +43,12 @@ def prompt_budget(usable_tokens: int, window_tokens: int, max_new_tokens: int | 
 
 def without_oldest(messages: Messages, count: int) -> Messages:
     """`messages` without the first `count` of those that may be dropped."""
-    dropped = set(_droppable(messages)[:count])
-    return [message for index, message in enumerate(messages) if index not in dropped]
+    return _without(messages, _plan(messages)[0][:count])
 
 
 def can_drop_turns(messages: Messages) -> bool:
     """Whether the conversation has more than the messages that always stay."""
-    return bool(_droppable(messages))
+    return bool(_plan(messages)[0])
 
 
 def fit_conversation(
@@ -51,15 +56,16 @@ def fit_conversation(
 ) -> tuple[tuple[int, ...], int]:
     """The token ids of the end of a conversation, and the number of messages dropped before it.
 
-    The result exceeds `budget_tokens` only if nothing more can be dropped.
+    The result exceeds `budget_tokens` only if dropping more would not make it fit.
 
     Raises:
         PromptTooLong: `render` raises it even for the messages that always stay.
     """
+    order, cuts = _plan(messages)
 
     @cache
     def rendered(count: int) -> tuple[int, ...]:
-        return render(without_oldest(messages, count))
+        return render(_without(messages, order[:count]))
 
     @cache
     def tokens(count: int) -> float:
@@ -70,43 +76,84 @@ def fit_conversation(
 
     if tokens(0) <= budget_tokens:
         return rendered(0), 0
-    cuts = _cuts(messages)
-    best = most = max(cuts)
-    if tokens(most) <= budget_tokens:
+    sizes = [0, *accumulate(_size_bytes(messages[index]) for index in order)]
+    best = most = cuts[-1]
+
+    def fits(count: int) -> bool:
+        return tokens(count) <= budget_tokens
+
+    if fits(most):
         # A token has about four bytes, so the first step is a quarter of the budget. Finer ones follow if it wastes more
         # than half of the space for earlier turns: with a long system prompt, or a text with short tokens.
         for step_bytes in (budget_tokens, budget_tokens // 4 + 1, 1):
-            best = _first_fitting([*_steps(cuts, step_bytes), most], lambda count: tokens(count) <= budget_tokens)
+            best = _first_fitting([*_steps(cuts, sizes, step_bytes), most], fits)
             if 2 * tokens(best) >= budget_tokens + tokens(most):
                 break
+    elif fits(len(order)):  # the task itself is too long
+        best = _first_fitting(range(most + 1, len(order) + 1), fits)
     return rendered(best), best
 
 
-def _droppable(messages: Messages) -> list[int]:
-    """The indices of the messages that need not stay."""
-    last_user = _last_user(messages)
-    return [
-        index for index, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES and index != last_user
-    ]
+def _without(messages: Messages, indices: Sequence[int]) -> Messages:
+    dropped = set(indices)
+    return [message for index, message in enumerate(messages) if index not in dropped]
 
 
-def _last_user(messages: Messages) -> int:
-    return next((index for index in reversed(range(len(messages))) if messages[index]["role"] == "user"), -1)
+def _plan(messages: Messages) -> tuple[list[int], list[int]]:
+    """The indices of messages in the order in which they are dropped, and the possible cuts, as ascending counts of them.
 
-
-def _cuts(messages: Messages) -> dict[int, int]:
-    """The possible cuts in ascending order: {number of messages dropped: their size in bytes}."""
-    droppable, last_user = _droppable(messages), _last_user(messages)
-    sizes = [0, *accumulate(_size_bytes(messages[index]) for index in droppable)]
-    counts = {0}
-    result_follows = False
-    for index in reversed(range(len(messages))):
+    The task comes after the last cut.
+    """
+    users = [index for index, message in enumerate(messages) if message["role"] == "user"]
+    last_user = users[-1] if users else -1
+    task = _task(messages)
+    start = task[-1] if task else last_user
+    kept = [*_remarks(messages, [index for index in users if index > start]), *task] if task else []
+    staying = {last_user, *kept}
+    others = [at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES and at not in staying]
+    spans = Counter[int]()  # +1 where a call and its result begin to enclose messages, -1 where they end
+    for pair in calls_of_results(messages).items():
+        spans[min(pair) + 1] += 1
+        spans[max(pair) + 1] -= 1
+    cuts = {0}
+    for index, is_enclosed in enumerate(accumulate(spans[index] for index in range(len(messages)))):
         role = messages[index]["role"]
-        if role in ("assistant", "tool"):
-            result_follows = role == "tool"
-        if (role == "user" and not result_follows) or (role == "assistant" and index > last_user):
-            counts.add(bisect_left(droppable, index))
-    return {count: sizes[count] for count in sorted(counts)}
+        if not is_enclosed and (role == "user" or (role == "assistant" and index > start)):
+            cuts.add(bisect_left(others, index))
+    return [*others[: max(cuts)], *(index for index in kept if index != last_user)], sorted(cuts)
+
+
+def _task(messages: Messages) -> list[int]:
+    """The indices of the user messages that began the latest turn. In a chat, that is only the last one.
+
+    No turn begins while the model waits for a tool or has yet to respond to its result, nor with a mere image.
+    """
+    task: list[int] = []
+    is_running = has_run = has_responded = False
+    for index, message in enumerate(messages):
+        if message["role"] in ("assistant", "tool"):
+            is_running = message["role"] == "tool" or bool(message.get("tool_calls"))
+            has_run, has_responded = has_run or is_running, True
+        elif message["role"] == "user" and not (task and is_running) and _has_text(message):
+            if has_responded:
+                task, has_run, has_responded = [], False, False
+            task.append(index)
+    return task if has_run else task[-1:]
+
+
+def _remarks(messages: Messages, users: Sequence[int]) -> list[int]:
+    """The latest of the messages at `users` that a person may have written. Clients repeat theirs, or attach images."""
+    texts = {index: text for index in users if isinstance(text := messages[index]["content"], str)}
+    counts = Counter(texts.values())
+    short = [index for index, text in texts.items() if counts[text] == 1 and len(text.encode()) <= _REMARK_BYTES]
+    return short[-_KEPT_REMARKS:]
+
+
+def _has_text(message: Mapping[str, Any]) -> bool:
+    content = message["content"]
+    return isinstance(content, str) or any(
+        isinstance(part, str) or (isinstance(part, Mapping) and "text" in part) for part in content
+    )
 
 
 def _size_bytes(message: Mapping[str, Any]) -> int:
@@ -115,11 +162,11 @@ def _size_bytes(message: Mapping[str, Any]) -> int:
     return _MESSAGE_BYTES + 4 * image_tokens + len(f"{content}{message.get('tool_calls', '')}".encode())
 
 
-def _steps(cuts: Mapping[int, int], step_bytes: int) -> list[int]:
+def _steps(cuts: Sequence[int], sizes_bytes: Sequence[int], step_bytes: int) -> list[int]:
     """The first cut after each multiple of `step_bytes`."""
     firsts: dict[int, int] = {}
-    for count, size_bytes in cuts.items():
-        firsts.setdefault(size_bytes // step_bytes, count)
+    for count in cuts:
+        firsts.setdefault(sizes_bytes[count] // step_bytes, count)
     return list(firsts.values())
 
 

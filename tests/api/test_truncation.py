@@ -90,3 +90,54 @@ def test_the_budget_leaves_room_for_the_response():
     assert prompt_budget(8192, 8192, None) == 7168
     assert prompt_budget(8192, 8192, 16) == 8176
     assert prompt_budget(8192, 2048, None) == 2047
+
+
+def step(number: int) -> list[dict[str, Any]]:
+    return [
+        said("assistant", tool_calls=[{"id": f"c{number}"}]),
+        said("tool", "a page " * 9, tool_call_id=f"c{number}"),
+    ]
+
+
+@pytest.mark.parametrize("added", ["Its picture follows.", "Picture {} follows."])
+def test_the_task_stays_when_the_client_adds_user_messages(added: str):
+    task = [said("user", "the project's rules"), said("user", "the task")]
+    run = [message for number in range(100) for message in (*step(number), said("user", added.format(number)))]
+    for messages in ([*chat(3)[:-1], *task, *run], [*chat(3)[:-1], *task, *run, *step(100)]):
+        remaining = kept(messages, 400)
+        assert remaining[1:3] == task
+        assert remaining[-9:] == messages[-9:]
+        assert len(render(remaining)) <= 400
+
+
+def test_a_correction_stays_with_the_task():
+    task, correction = said("user", "the task"), said("user", "but buy nothing")
+    run = [message for number in range(1, 50) for message in (*step(number), said("user", "Its picture follows."))]
+    assert kept([task, *step(0), correction, *run], 300)[:2] == [task, correction]
+
+
+def test_a_mere_image_is_no_task():
+    image = {"role": "user", "content": [{"type": "image", "index": 0, "tokens": 1}]}
+    task = said("user", "the task")
+    assert kept([task, *[said("assistant"), image] * 100], 100)[0] == task
+
+
+def test_the_cut_of_a_run_with_added_messages_stays_for_several_turns():
+    run = [message for number in range(300) for message in (*step(number), said("user", f"Picture {number}"))]
+    starts = [kept([said("user"), *run[: 3 * steps]], 4000)[1:4] for steps in range(200, 300)]
+    assert len(set(map(str, starts))) <= 10
+
+
+def test_a_task_that_cannot_fit_is_dropped_last():
+    messages = [said("user", "x" * 4000), *step(0), said("user", "Stop, and say hello.")]
+    assert kept(messages, 100) == messages[-1:]
+
+
+@pytest.mark.parametrize("budget", range(40, 200, 7))
+def test_no_cut_parts_a_late_result_from_its_call(budget: int):
+    turns = [
+        [said("user"), call, said("assistant"), said("user"), *step(-1), result] for call, result in map(step, range(9))
+    ]
+    remaining = kept([message for turn in turns for message in turn], budget)
+    calls = {call["id"] for message in remaining for call in message.get("tool_calls", ())}
+    assert calls == {message["tool_call_id"] for message in remaining if message["role"] == "tool"}

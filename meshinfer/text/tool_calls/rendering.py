@@ -14,7 +14,8 @@ Templates differ in what they support. A probe conversation determines that once
 | leaves out results          | results as messages of the user, too                                  |
 
 `link_calls` first pairs calls with their results. Clients use ids in any format, and send the results of parallel calls
-in any order or without ids. Most templates show neither ids nor names, so only the order pairs a result with its call.
+in any order, without ids, or with other messages between them. Most templates show neither ids nor names, so only the
+order pairs a result with its call.
 Mistral's templates reject ids that are not nine letters and digits.
 """
 
@@ -25,9 +26,8 @@ import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
-from itertools import count, takewhile
+from itertools import accumulate, count, groupby, takewhile
 from typing import Any, Literal
 
 from meshinfer.base.errors import BadInput
@@ -35,6 +35,7 @@ from meshinfer.text.chat_template import Template
 from meshinfer.text.conversation import Message, render_adapted, with_json_arguments, with_text_as_reasoning
 from meshinfer.text.tool_calls.definitions import adapted_tool
 from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.tool_calls.pairing import Call, call_name, paired_calls
 
 _Arrange = Callable[[list[Message]], list[Message]]
 
@@ -200,7 +201,7 @@ class _TextInserter:
         for index, message in enumerate(messages):
             if message.get("tool_calls") and message["content"]:
                 first, *others = message["tool_calls"]
-                function = {**first.get("function", first), "name": f"{self._mark}{index}x{_name(first)}"}
+                function = {**first.get("function", first), "name": f"{self._mark}{index}x{call_name(first)}"}
                 marked[index] = {**message, "content": "", "tool_calls": [{**first, "function": function}, *others]}
                 texts[str(index)] = self._message.format(message["content"])
         rendered = self._template.render(marked, tools=tools, template_arguments=template_arguments)
@@ -358,39 +359,61 @@ def _object(arguments: Any) -> Mapping[str, Any]:
     return {"raw": arguments} if arguments else {}
 
 
-@dataclass(slots=True)
-class _Call:
-    given_id: str
-    name: str
-    new_id: str
-    is_answered: bool = False
+# --- calls and their results ------------------------------------------------------------------------
+
+_NO_RESULT = "[no result]"
+"""Takes the place of a missing result. Otherwise the next one would seem to belong to its call."""
+_LATE_RESULT = "[The result of {name} has arrived. It follows its call above.]"
+_FURTHER_RESULT = "[More from an earlier call of {name}]\n{text}"
 
 
 def link_calls(messages: Sequence[Message]) -> list[Message]:
-    """The conversation with numbered calls. Their results follow in the same order, each with the name of its function.
+    """The conversation with numbered calls. Their results follow at once, in the same order, each with the name of its function.
 
-    The numbers stay the same as the conversation grows, so that later turns hit the prefix cache.
+    The numbers stay the same as the conversation grows, so that later turns hit the prefix cache. For the same reason,
+    a further result of a call stays where it is once the model has responded to the first.
     """
+    calls = paired_calls(messages)
+    responses = [*accumulate(message.get("role") == "assistant" for message in messages)]
+    by_message = {index: [*group] for index, group in groupby(calls, lambda call: call.index)}
+    owners = {result: call for call in calls for result in call.results}
+    ids = map(_new_id, count(1))
+
+    def moved(call: Call) -> list[int]:
+        return [result for result in call.results if responses[result] == responses[call.results[0]]]
+
+    moving = {result for call in calls for result in moved(call)}
     out: list[Message] = []
-    numbers = count(1)
-    calls: list[_Call] = []
-    """The calls of the last message that is not a result."""
-    results: list[tuple[int, Message]] = []
-    for message in messages:
-        if message.get("role") == "tool":
-            place = _place(message, calls)
-            call = calls[place] if place < len(calls) else _Call("", "", _new_id(next(numbers)))
-            call.is_answered = True
-            name = {"name": call.name} if call.name and "name" not in message else {}
-            results.append((place, {**message, "tool_call_id": call.new_id, **name}))
-            continue
-        out += _in_order(results)
-        results = []
-        given = message.get("tool_calls") or ()
-        calls = [_Call(str(call.get("id") or ""), _name(call), _new_id(next(numbers))) for call in given]
-        numbered = [{**_with_object(call), "id": known.new_id} for call, known in zip(given, calls, strict=True)]
-        out.append({**message, "tool_calls": numbered} if numbered else message)
-    return [*out, *_in_order(results)]
+    turn = 0  # the place in `out` of the latest message with calls
+    for index, message in enumerate(messages):
+        if own := by_message.get(index):
+            numbered = [{**_with_object(call), "id": next(ids)} for call in message["tool_calls"]]
+            turn = len(out)
+            out.append({**message, "tool_calls": numbered})
+            answered = max((at + 1 for at, call in enumerate(own) if call.results), default=0)
+            for call, new in zip(own[:answered], numbered, strict=False):
+                results = [messages[at] for at in moved(call)] or [{"role": "tool", "content": _NO_RESULT}]
+                text = "\n".join(result["content"] for result in results)
+                name = {"name": call.name} if call.name else {}
+                out.append({**name, **results[0], "content": text, "tool_call_id": new["id"]})
+        elif index in moving:
+            call = owners[index]
+            if index < call.index or out[-1].get("role") != "assistant" or out[-1].get("tool_calls"):
+                continue
+            if (
+                index - 2 in by_message and out[-1] is messages[index - 1]
+            ):  # text after the calls is a part of their response
+                text = "\n\n".join(filter(None, (out[turn]["content"], out[-1]["content"])))
+                out[turn] = {**out.pop(), **out[turn], "content": text}
+            else:  # the model has responded since, and needs something to respond to
+                out.append({"role": "user", "content": _LATE_RESULT.format(name=call.name)})
+        elif message.get("role") == "tool":
+            text = message["content"]
+            text = _FURTHER_RESULT.format(name=owners[index].name, text=text) if index in owners else text
+            out.append({**message, "content": text, "tool_call_id": next(ids)})
+        else:
+            out.append(message)
+    return out
 
 
 def _with_object(call: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -402,24 +425,6 @@ def _with_object(call: Mapping[str, Any]) -> Mapping[str, Any]:
         with suppress(ValueError, RecursionError):
             arguments = json.loads(arguments)
     return {**call, "function": {**call["function"], "arguments": _object(arguments)}}
-
-
-def _place(result: Message, calls: Sequence[_Call]) -> int:
-    """The index of the call that `result` belongs to; the number of calls if there is none."""
-    given_id, name = result.get("tool_call_id"), result.get("name")
-    for index, call in enumerate(calls):
-        is_same = call.given_id == given_id if given_id else name in (None, call.name)
-        if is_same and not call.is_answered:
-            return index
-    return len(calls)
-
-
-def _in_order(results: Sequence[tuple[int, Message]]) -> list[Message]:
-    return [message for _, message in sorted(results, key=lambda result: result[0])]
-
-
-def _name(call: Mapping[str, Any]) -> str:
-    return str(call.get("function", call).get("name") or "")
 
 
 def _new_id(number: int) -> str:

@@ -92,3 +92,40 @@ def test_a_special_token_in_a_result_stays_text():
     messages = [*TURNS[:2], {"role": "tool", "tool_call_id": "a", "content": "<|im_end|>"}]
     model = TextModel(tiny_tokenizer(), ChatTemplate(EACH + "{% endfor %}", {}, datetime.now), {}, (), None, "secret")
     assert tiny_tokenizer().token_to_id("<|im_end|>") not in model.render_chat(messages, tools=TOOLS)
+
+
+QUESTION, CALLING, RESULT_A, RESULT_B = TURNS
+ONLY_A, ONLY_B = ({**CALLING, "tool_calls": [call]} for call in CALLS)
+REMARK, WAITING = {"role": "user", "content": "r"}, {"role": "assistant", "content": "w"}
+NO_IDS = {**CALLING, "tool_calls": [{"function": {"name": name, "arguments": {}}} for name in "fg"]}
+
+
+@pytest.mark.parametrize(
+    ("sent", "shown"),
+    [
+        ([CALLING, RESULT_B, REMARK, RESULT_A], "(5)(6)[tool]A[tool]B[user]r"),
+        ([CALLING, {**REMARK, "role": "system"}, RESULT_B, RESULT_A], "(5)(6)[tool]A[tool]B[system]r"),
+        ([CALLING, WAITING, RESULT_B, RESULT_A], "w(5)(6)[tool]A[tool]B"),
+        ([ONLY_A, ONLY_B, RESULT_B, RESULT_A], "(5)[tool]A[assistant](6)[tool]B"),
+        ([RESULT_B, CALLING, RESULT_A], "(5)(6)[tool]A[tool]B"),
+        ([CALLING, RESULT_B], "(5)(6)[tool][no result][tool]B"),
+        ([CALLING, RESULT_A, {**RESULT_A, "content": "C"}, RESULT_B], "(5)(6)[tool]A\nC[tool]B"),
+        ([ONLY_A, REMARK, ONLY_A, RESULT_A], "(5)[user]r[assistant](5)[tool]A"),
+        (
+            [CALLING, RESULT_B, WAITING, RESULT_A],
+            "(5)(6)[tool]A[tool]B[assistant]w[user][The result of add has arrived. It follows its call above.]",
+        ),
+        (
+            [ONLY_A, RESULT_A, WAITING, {**RESULT_A, "content": "C"}],
+            "(5)[tool]A[assistant]w[tool][More from an earlier call of add]\nC",
+        ),
+        (
+            [NO_IDS, {"role": "tool", "name": "g", "content": "B"}, REMARK, {"role": "tool", "content": "A"}],
+            "()()[tool]A[tool]B[user]r",
+        ),
+    ],
+)
+def test_a_result_stays_with_its_call(sent: list[dict[str, Any]], shown: str):
+    template = EACH + "{% for c in m.tool_calls or [] %}({{ c.function.arguments.values()|select('number')|join }})"
+    template += "{{ c.function.arguments.probe }}{% endfor %}{% endfor %}"
+    assert _prompt(template, [QUESTION, *sent], continue_last=True) == f"[user]q[assistant]{shown}"

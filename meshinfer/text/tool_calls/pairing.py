@@ -1,0 +1,84 @@
+"""Finds the tool call that each result in a conversation belongs to, wherever the two are. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(slots=True)
+class Call:
+    """A tool call in a conversation."""
+
+    index: int
+    """Of its message."""
+    given_id: str
+    name: str
+    results: list[int] = field(default_factory=list[int])
+    """The indices of their messages."""
+
+
+class _OpenCalls:
+    """Calls without a result. Clients reuse ids, so the latest response comes first, and within it the first call."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, list[tuple[int, deque[Call]]]] = {}
+
+    def add(self, key: str, response: int, call: Call) -> None:
+        responses = self._by_key.setdefault(key, [])
+        if not responses or responses[-1][0] != response:
+            responses.append((response, deque()))
+        responses[-1][1].append(call)
+
+    def take(self, key: str) -> Call | None:
+        responses = self._by_key.get(key, [])
+        while responses:
+            if not responses[-1][1]:
+                responses.pop()
+            elif not (call := responses[-1][1].popleft()).results:
+                return call
+        return None
+
+
+def paired_calls(messages: Sequence[Mapping[str, Any]]) -> list[Call]:
+    """All calls with their results, which are found by id, or else by name, or else by order."""
+    calls: list[Call] = []
+    waiting, latest, early = _OpenCalls(), dict[str, Call](), dict[str, int]()
+    response = 0  # a run of assistant messages, by the index of its first
+    for index, message in enumerate(messages):
+        if message.get("role") == "tool":
+            given_id, name = message.get("tool_call_id"), message.get("name")
+            if given_id:
+                call = waiting.take(f"id {given_id}") or latest.get(given_id)
+                call = call or waiting.take(f"no id {response} {name or ''}")
+            else:
+                call = waiting.take(f"name {name}" if name else f"any {response}")
+            if call:
+                call.results.append(index)
+            elif given_id:
+                early[given_id] = index
+        elif given := message.get("tool_calls"):
+            if not (calls and all(each.get("role") == "assistant" for each in messages[calls[-1].index : index])):
+                response = index
+            for each in given:
+                calls.append(call := Call(index, str(each.get("id") or ""), call_name(each)))
+                latest[call.given_id] = call
+                ids = [f"id {call.given_id}"] if call.given_id else [f"no id {response} {at}" for at in ("", call.name)]
+                for key in (*ids, f"name {call.name}", f"any {response}"):
+                    waiting.add(key, response, call)
+    for call in calls:
+        if not call.results and call.given_id in early:
+            call.results.append(early.pop(call.given_id))
+    return calls
+
+
+def calls_of_results(messages: Sequence[Mapping[str, Any]]) -> dict[int, int]:
+    """For the index of each result, that of the message with its call."""
+    return {result: call.index for call in paired_calls(messages) for result in call.results}
+
+
+def call_name(call: Mapping[str, Any]) -> str:
+    """The name of the function in an entry of `tool_calls`."""
+    return str(call.get("function", call).get("name") or "")
