@@ -25,7 +25,6 @@ UNREADABLE = [
     (RESPONSES, _user("input_image", image_url="aGk=")),
     (RESPONSES, _user("input_image", file_id="f")),
     (RESPONSES, _user("input_file", file_id="f")),
-    (RESPONSES, {"type": "web_search_call"}),
     (RESPONSES, {"type": "item_reference", "id": "msg_before_a_restart"}),
     (MESSAGES, _user("image", source=BASE64)),
     (MESSAGES, _user("document", source=BASE64)),

@@ -94,9 +94,9 @@ def test_fields_without_effect_and_nulls_are_ignored():
         ({"previous_response_id": "resp_1"}, "previous_response_id", False),
         ({"input": [{"role": "user", "content": [{"type": "input_file"}]}]}, "input.0.content.0", True),
         ({"input": [{"type": "item_reference", "id": "a"}]}, "input.0", False),
-        ({"input": [{"type": "compaction", "id": "a"}]}, "input.0.type", True),
+        ({"input": [{"type": "video_read_call"}]}, "input.0.type", True),
         ({"tools": [SEARCH]}, "tools", True),
-        ({"tools": [WEATHER, {"type": "local_shell"}]}, "tools.1.type", True),
+        ({"tools": [WEATHER, {"type": "shell"}]}, "tools.1.type", True),
         ({"background": True}, "background", True),
         ({"conversation": "conv_1"}, "conversation", True),
         ({"top_logprobs": 3}, "top_logprobs", True),
@@ -125,18 +125,18 @@ def test_tools_are_offered_as_functions():
     ("choice", "names", "required"),
     [
         ("required", ["weather", "goals__add"], True),
-        ({"type": "function", "name": "weather"}, ["weather", "goals__add"], True),
+        ({"type": "function", "name": "weather"}, ["weather"], True),
         (
             {"type": "allowed_tools", "mode": "auto", "tools": [{"type": "function", "name": "weather"}]},
             ["weather"],
             False,
         ),
-        ("none", None, None),
+        ("none", [], False),
     ],
 )
 def test_tool_choice(choice: Any, names: Any, required: Any):
     tools = _adapt(tools=[WEATHER, GOALS], tool_choice=choice)[0].tools
-    assert (tools and [tool["function"]["name"] for tool in tools.definitions]) == names
+    assert (tools and [tool["function"]["name"] for tool in tools.usable]) == names
     assert (tools and tools.required) == required
 
 

@@ -1,25 +1,71 @@
 """Converts the input items of OpenAI's Responses to the messages that chat templates expect. Pure.
 
 One response of a model is several items: its reasoning, its text, and each of its tool calls. Templates expect them in one
-message, so items of the assistant are joined until something else follows. `images.parts` decides about unsupported
-content and items.
+message, so items of the assistant are joined until something else follows. `images.parts` decides about unsupported content.
+
+| item                                                  | what the model sees                                   |
+|-------------------------------------------------------|-------------------------------------------------------|
+| messages, also between agents; reasoning              | the same                                              |
+| calls and outputs of tools that the client runs       | calls of functions, and their results                 |
+| records of tools that OpenAI ran                      | their fields, as text of the assistant                |
+| `additional_tools`, `configuration_update`            | their tools (`tools`) and settings (`request`)        |
+| `compaction_trigger`, `compaction`                    | a request for a summary, and that summary             |
+| what only OpenAI can decrypt; generated images        | a note, and the client gets a warning                 |
+| `reasoning_deadline`                                  | nothing: it limits a mode that no model here has      |
+
+Other types are refused.
 """
 
 from __future__ import annotations
 
+import base64
+import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from meshinfer.api.billing_line import with_ended_line
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.images.parts import Content, UnreadablePart, attachment, is_image_part, joined, misplaced, with_notes
+from meshinfer.api.images.parts import (
+    Content,
+    UnreadablePart,
+    attachment,
+    is_image_part,
+    joined,
+    left_out,
+    misplaced,
+    with_notes,
+)
 from meshinfer.api.openai.responses.store import unknown_item
-from meshinfer.api.openai.responses.tools import shown_name
+from meshinfer.api.openai.responses.tools import offered_tools, shown_name
 from meshinfer.api.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.validation import shown, what_is
 
 Item = Mapping[str, Any]
 
 _TEXTS = ("input_text", "output_text", "text", "summary_text", "reasoning_text")
+_WITHOUT_MESSAGE = ("additional_tools", "configuration_update", "reasoning_deadline")
+_CALLS = (
+    *("tool_search_call", "local_shell_call", "shell_call", "apply_patch_call", "computer_call"),
+    *("clock_call", "multi_agent_call", "program"),
+)
+_OUTPUTS = tuple(f"{kind}_output" for kind in _CALLS)
+_RECORDS = (
+    *("web_search_call", "file_search_call", "code_interpreter_call"),
+    *("mcp_call", "mcp_list_tools", "mcp_approval_request", "mcp_approval_response"),
+)
+_BOOKKEEPING = (
+    *("type", "id", "call_id", "caller", "agent", "execution", "fingerprint", "container_id"),
+    *("metadata", "internal_chat_message_metadata_passthrough"),
+)
+
+_OPENAI_CIPHERTEXT = "gAAAA"
+"""The start of a Fernet token."""
+_OWN_SUMMARY = "meshinfer."
+_SUMMARY_REQUEST = (
+    "Summarise this conversation, so that the work can continue from the summary alone. Include the task, the user's "
+    "constraints, what is done, what remains, and the names and data that are still needed. Write only the summary."
+)
 
 
 def items_of(given: Any) -> tuple[Item, ...]:
@@ -48,7 +94,9 @@ def template_messages(
     """
     turns: list[list[dict[str, Any]]] = [[{"role": "system", "content": instructions}]] if instructions else []
     for index, item in enumerate(items):
-        message = _message(item, f"input.{index}")
+        message = _message(item, f"input.{index}", [] if warnings is None else warnings)
+        if message is None:
+            continue
         if turns and _continues(turns[-1][-1], message):
             turns[-1].append(message)
         else:
@@ -60,7 +108,14 @@ def without_image_data(item: Item) -> Item:
     """The item with only the types of its image parts. They become notes."""
     lists = {name: parts for name in ("content", "output") if isinstance(parts := item.get(name), list)}
     emptied = {"type": "input_image"}
+    if item.get("type") == "computer_call_output":
+        return {**item, "output": emptied}
     return {**item, **{name: [emptied if is_image_part(part) else part for part in lists[name]] for name in lists}}
+
+
+def packed_summary(summary: str) -> str:
+    """The `encrypted_content` of a `compaction` item. Nodes store nothing, so it carries the summary itself."""
+    return _OWN_SUMMARY + base64.b64encode(summary.encode()).decode()
 
 
 def _continues(last: Item, message: Item) -> bool:
@@ -79,8 +134,8 @@ def _joined(messages: Sequence[Item]) -> dict[str, Any]:
     return turn
 
 
-def _message(item: Item, path: str) -> dict[str, Any]:
-    """The message for one item."""
+def _message(item: Item, path: str, warnings: list[str]) -> dict[str, Any] | None:
+    """The message for one item, if it has one."""
     match item.get("type") or "message":
         case "message":
             role = item.get("role")
@@ -91,6 +146,8 @@ def _message(item: Item, path: str) -> dict[str, Any]:
             if isinstance(content, str) and (others := misplaced(item, path)):
                 content = joined([others, content])
             return {"role": role, "content": content}
+        case "agent_message":
+            return _from_agent(item, path, warnings)
         case "item_reference":  # those that the node remembers are replaced by now
             return _assistant(content=(UnreadablePart("an earlier message", unknown_item(item, path)),))
         case "reasoning":
@@ -114,11 +171,92 @@ def _message(item: Item, path: str) -> dict[str, Any]:
                     "content": joined([f"{shown_name(item['name'], item.get('namespace'))}: ", text]),
                 }
             return {"role": "tool", "tool_call_id": text_field(item, "call_id", path), "content": text}
-        case kind:
-            what = f"'{path}' is of type {shown(kind)}"
-            known = "messages, reasoning, function calls and custom tool calls, with their outputs"
-            refusal = UnsupportedParameter(f"{path}.type", what, expected=known, do="leave it out")
-            return _assistant(content=(UnreadablePart(f"an item of type {shown(kind)}", refusal),))
+        case _:
+            return _built_in_message(item, path, warnings)
+
+
+def _built_in_message(item: Item, path: str, warnings: list[str]) -> dict[str, Any] | None:
+    """The message for an item of OpenAI's own tools and mechanisms."""
+    kind = item["type"]
+    call_id = str(item.get("id" if kind == "local_shell_call_output" else "call_id") or "")
+    match kind:
+        case "current_time_reminder":
+            return {"role": "system", "content": f"The time is {text_field(item, 'current_time', path)}."}
+        case "compaction_trigger":
+            return {"role": "user", "content": _SUMMARY_REQUEST}
+        case "compaction" | "compaction_summary" | "context_compaction":
+            return {"role": "user", "content": _summary(item, path, warnings)}
+        case "image_generation_call":
+            warnings.append(left_out(f"{path}.result", "no model reads the image of an 'image_generation_call'"))
+            return _assistant(content=f"[{kind}: {_json(_fields(item, 'result'))}]")
+        case "tool_search_output":
+            names = ", ".join(offered_tools((), [item]))
+            text = f"These tools can be called now: {names}" if names else "No tools were found."
+            return {"role": "tool", "tool_call_id": call_id, "content": text}
+        case _ if kind in _CALLS:
+            return _assistant(tool_calls=[template_call(call_id, kind.removesuffix("_call"), _arguments(item))])
+        case _ if kind in _OUTPUTS:
+            return {"role": "tool", "tool_call_id": call_id, "content": _output(item, path)}
+        case _ if kind in _RECORDS:
+            return _assistant(content=f"[{kind}: {_json(_fields(item))}]")
+        case _ if kind in _WITHOUT_MESSAGE:
+            return None
+        case _:
+            what = f"'{path}' is of type {shown(kind)}, which is not supported"
+            raise UnsupportedParameter(f"{path}.type", what, do="leave it out, or send its content as a message")
+
+
+def _from_agent(item: Item, path: str, warnings: list[str]) -> dict[str, Any]:
+    content = item.get("content")
+    if isinstance(content, list) and any(map(_is_ciphertext, content)):
+        note = {"type": "text", "text": _encrypted("a message", path, warnings)}
+        content = [note if _is_ciphertext(part) else part for part in content]
+    sender = f"Message from {text_field(item, 'author', path)}:\n"
+    return {"role": "user", "content": joined([sender, _content(content, f"{path}.content")])}
+
+
+def _is_ciphertext(part: Any) -> bool:
+    return isinstance(part, Mapping) and str(part.get("encrypted_content")).startswith(_OPENAI_CIPHERTEXT)
+
+
+def _encrypted(kind: str, path: str, warnings: list[str]) -> str:
+    """A note, and never an error: Codex resumes conversations that began with OpenAI."""
+    warnings.append(left_out(path, f"it has {kind} that only OpenAI can decrypt"))
+    return f"[{kind}, which you cannot read]"
+
+
+def _summary(item: Item, path: str, warnings: list[str]) -> str:
+    packed = str(item.get("encrypted_content"))
+    if packed.startswith(_OWN_SUMMARY):
+        with suppress(ValueError):
+            summary = base64.b64decode(packed.removeprefix(_OWN_SUMMARY), validate=True).decode()
+            return f"This summary replaces the earlier conversation:\n\n{summary}"
+    return _encrypted("a compaction of earlier turns", path, warnings)
+
+
+def _fields(item: Item, *without: str) -> dict[str, Any]:
+    """The fields of an item that mean something to a model."""
+    fields = {name: value for name, value in item.items() if name not in (*_BOOKKEEPING, *without)}
+    return {name: value for name, value in fields.items() if value not in (None, [], "completed")}
+
+
+def _arguments(item: Item) -> Any:
+    fields = _fields(item, "status")
+    if item["type"] == "local_shell_call" and isinstance(action := fields.get("action"), Mapping):
+        return {name: value for name, value in action.items() if value and name != "type"}  # as the model wrote them
+    return fields.get("arguments", {}) if item["type"] == "tool_search_call" else fields
+
+
+def _output(item: Item, path: str) -> Content:
+    fields = _fields(item)
+    output = fields.get("output")
+    if item["type"] == "computer_call_output" and isinstance(output, Mapping):
+        return attachment({**output, "type": "input_image"}, f"{path}.output", in_result=True)
+    return output if isinstance(output, str) and len(fields) == 1 else _json(fields or {"status": "completed"})
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _call(item: Item, path: str, name: str, arguments: Any) -> dict[str, Any]:
@@ -142,7 +280,10 @@ def _parts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[Content]
         where = f"{path}.{index}"
         kind = part.get("type") if isinstance(part, Mapping) else None
         if kind in _TEXTS:
-            yield text_field(part, "text", where)
+            yield with_ended_line(text_field(part, "text", where))
+        elif kind == "encrypted_content" and not _is_ciphertext(part):
+            # Codex passes on a sub-agent's task in this way, as the model wrote it.
+            yield text_field(part, "encrypted_content", where)
         elif kind == "refusal":
             yield text_field(part, "refusal", where)
         elif not isinstance(kind, str):

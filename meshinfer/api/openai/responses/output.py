@@ -19,6 +19,7 @@ from typing import Any
 from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import openai_body
+from meshinfer.api.openai.responses.items import packed_summary
 from meshinfer.api.openai.responses.tools import Offered, OpenCall
 from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
@@ -85,6 +86,9 @@ _CALL_BEYOND_CONTEXT = {
     "message": "The context ended within a tool call. Shorten the conversation.",
 }
 
+_PIECES_PER_EVENT = 100
+"""A summary has no deltas, and Codex gives up after 5 minutes without an event."""
+
 Keep = Callable[[Mapping[str, Any]], None]
 
 
@@ -100,6 +104,7 @@ class ResponsesDialect(Dialect):
         summarised: bool,
         offered: Mapping[str, Offered],
         keep: Keep,
+        compacts: bool = False,
     ) -> None:
         """
         Args:
@@ -109,6 +114,7 @@ class ResponsesDialect(Dialect):
             summarised: the client wants a summary of the reasoning.
             offered: the tools that the model may call.
             keep: is called with the complete response.
+            compacts: the text is a summary of the conversation, which the client wants as one `compaction` item.
         """
         self.stream = stream
         self._request_id = request_id
@@ -116,6 +122,7 @@ class ResponsesDialect(Dialect):
         self._reasoning = _SUMMARY if summarised else _REASONING
         self._offered = offered
         self._keep = keep
+        self._summary: list[str] | None = [] if compacts else None
         self._events = 0
         self._items: list[dict[str, Any]] = []
         """Complete items."""
@@ -135,6 +142,9 @@ class ResponsesDialect(Dialect):
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         del model
         delta = piece.delta
+        if self._summary is not None:
+            self._summary.append(delta.text)
+            return self.sign_of_life(None) if len(self._summary) % _PIECES_PER_EVENT == 0 and self.stream else b""
         continued, new = calls_around_text(delta)
         out = b"".join(map(self._call, continued))
         out += self._add(self._reasoning, delta.reasoning) if delta.reasoning else b""
@@ -143,6 +153,9 @@ class ResponsesDialect(Dialect):
 
     def ended(self, ended: Ended) -> bytes:
         self._ended = ended
+        if self._summary is not None and (summary := "".join(self._summary).strip()):
+            item = {"type": "compaction", "id": self._id("cmp"), "encrypted_content": packed_summary(summary)}
+            return self._item_event("added", item) + self._done(item)
         return self._close()
 
     def complete(self, usage: Usage) -> bytes:
@@ -207,7 +220,9 @@ class ResponsesDialect(Dialect):
             return out
         self._open_call = None
         item = self._call_item(call, "completed")
-        out += self._event({"type": f"{call.event}.done", **place, call.field: item[call.field], "name": item["name"]})
+        if call.has_text:
+            fields = {call.field: item[call.field], "name": item["name"]}
+            out += self._event({"type": f"{call.event}.done", **place, **fields})
         return out + self._done(item)
 
     def _call_item(self, call: OpenCall, status: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ misspelling of a known one. Null means absent.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from msgspec import Raw
 from pydantic import Field, WithJsonSchema
@@ -18,7 +18,7 @@ from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.field_rules import UnservedField, refuse_unserved, unserved_warnings
-from meshinfer.api.images.parts import sources_in
+from meshinfer.api.images.parts import left_out, sources_in
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
@@ -38,6 +38,7 @@ from meshinfer.api.request_fields import (
     reasoning_arguments,
     refuse_misspelt,
     refuse_misspelt_inside,
+    without_nulls,
 )
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
@@ -65,6 +66,7 @@ _REPORTED = (
     UnservedField("text.verbosity", "no model has this setting", unless=("medium",)),
     UnservedField("reasoning.mode", "no model has this setting", unless=("standard",)),
     UnservedField("reasoning.experimental", "no model has this setting"),
+    UnservedField("input.*.reasoning.experimental", "no model has this setting"),
     UnservedField("reasoning.context", "the chat template decides", unless=("auto",)),
     UnservedField("tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
     UnservedField("tools.*.tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
@@ -79,8 +81,11 @@ _FOREIGN: Mapping[str, str] = {
 }
 
 
+_Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
+
+
 class _Reasoning(Tolerant):
-    effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+    effort: _Effort | None = None
     summary: str | None = None
     generate_summary: str | None = None
     """The old name of `summary`."""
@@ -96,6 +101,11 @@ class _PromptCache(Tolerant):
 class _Text(Tolerant):
     format: dict[str, Any] | None = None
     verbosity: Literal["low", "medium", "high"] | None = None
+
+
+class _Update(Tolerant):
+    reasoning: dict[str, Any] = Field(default_factory=dict[str, Any])
+    text: _Text = _Text()
 
 
 _INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "object"}}, {"type": "null"}]}
@@ -158,18 +168,23 @@ class ResponsesApi(Endpoints):
         items = (*previous.items, *new) if previous else new
         if not 0 < len(items) <= MAX_MESSAGES:
             raise BadParameter("input", f"the conversation has {len(items)} items", expected=f"1 to {MAX_MESSAGES}")
-        offered = offered_tools(parsed.tools or ())
-        warnings = hosted_tool_warnings(parsed.tools or ())
+        offered = offered_tools(parsed.tools or (), items)
+        warnings = hosted_tool_warnings(parsed.tools or (), items)
         messages = template_messages(parsed.instructions, items, warnings)
+        if not messages:
+            raise BadParameter("input", "'input' has no message", do="add one")
+        parsed = _updated(parsed, items, warnings)
+        compacts = items[-1].get("type") == "compaction_trigger"
+        choice = "none" if compacts else parsed.tool_choice
         asked = GenerationInput(
             model_id=model_id_of(parsed.model),
             messages=messages,
             template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
             max_new_tokens=1 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
-            tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
+            tools=callable_tools(offered, choice, parallel=parsed.parallel_tool_calls),
             streams_calls=parsed.stream,
-            answer_format=answer_format_of(parsed.text.format, "text.format"),
+            answer_format=None if compacts else answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
             may_truncate="truncation" not in parsed.model_fields_set,
             warnings=(*unserved_warnings(body, _REPORTED), *warnings),
@@ -182,6 +197,8 @@ class ResponsesApi(Endpoints):
         size_bytes = len(to_json_in_steps(new)) - new_image_bytes + (previous.size_bytes if previous else 0)
         if previous and sum(image_bytes.values()) > self._memory.image_limit_bytes:  # otherwise it is not stored at all
             items, image_bytes = (*map(without_image_data, previous.items), *new), {facts.request_id: new_image_bytes}
+        if compacts:
+            items = tuple(filter(_outlasts_compaction, items))
 
         def keep(response: Mapping[str, Any]) -> None:
             if parsed.store:
@@ -197,6 +214,7 @@ class ResponsesApi(Endpoints):
             summarised=bool(parsed.reasoning.summary or parsed.reasoning.generate_summary),
             offered=offered,
             keep=keep,
+            compacts=compacts,
         )
         return with_sampling(asked, parsed), dialect
 
@@ -219,6 +237,28 @@ class ResponsesApi(Endpoints):
         response_id = request.path_params["response_id"]
         self._memory.forget(response_id, client_key_id(request))
         return JSONResponse({"id": response_id, "object": "response", "deleted": True})
+
+
+def _updated(body: ResponsesBody, items: Sequence[Item], warnings: list[str]) -> ResponsesBody:
+    """`body` with the settings of the latest `configuration_update` items."""
+    for index, item in enumerate(items):
+        if item.get("type") != "configuration_update":
+            continue
+        path = f"input.{index}"
+        update = validated(_Update, without_nulls(item), path)
+        if (effort := update.reasoning.get("effort")) in get_args(_Effort):
+            body = body.model_copy(update={"reasoning": body.reasoning.model_copy(update={"effort": effort})})
+        elif effort is not None:  # Codex passes on any word of its settings
+            warnings.append(left_out(f"{path}.reasoning.effort", "no model has this setting"))
+        if update.text.format is not None:
+            body = body.model_copy(update={"text": update.text})
+    return body
+
+
+def _outlasts_compaction(item: Item) -> bool:
+    """The summary replaces the responses and their results, but not instructions, tools and the user's words."""
+    is_setting = item.get("type") in ("additional_tools", "configuration_update")
+    return is_setting or item.get("role") in ("system", "developer", "user")
 
 
 def _head(body: ResponsesBody, facts: RequestFacts) -> dict[str, Any]:

@@ -5,7 +5,11 @@
 | `function`                    | the function                                            | `function_call`    |
 | `custom`                      | a function with one text, `input`                       | `custom_tool_call` |
 | `namespace`                   | its tools, each named `NAMESPACE__TOOL`                 | as above           |
+| the client's `tool_search`    | a function of that name, and then the tools it finds    | `tool_search_call` |
+| `local_shell`                 | a function of that name                                 | `local_shell_call` |
 | run by OpenAI: `web_search` … | nothing: a model may always do without them             |                    |
+
+Others are refused. Tools are declared in `tools`, or in items of the input.
 """
 
 from __future__ import annotations
@@ -14,18 +18,40 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import left_out
-from meshinfer.api.openai.tools import FunctionDefinition, chosen
-from meshinfer.api.request_fields import parsed_arguments
-from meshinfer.api.validation import shown, validated
+from meshinfer.api.openai.tools import MAX_TOOLS, FunctionDefinition, chosen
+from meshinfer.api.request_fields import parsed_arguments, without_nulls
+from meshinfer.api.validation import shown, validated, what_is
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.parser import CallDelta, ToolCall
 
-_HOSTED = ("web_search", "file_search", "code_interpreter", "image_generation", "mcp", "tool_search")
+_HOSTED = (
+    *("web_search", "file_search", "code_interpreter", "image_generation", "mcp", "tool_search"),
+    *("clock", "programmatic_tool_calling"),
+)
+_BUILT_IN: Mapping[str, Mapping[str, Any]] = {
+    "tool_search": {
+        "description": "Searches for further tools, which can then be called.",
+        "parameters": {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]},
+    },
+    "local_shell": {
+        "description": "Runs a command, given as a program and its arguments.",
+        "parameters": {
+            "type": "object",
+            "properties": {
+                "command": {"type": "array", "items": {"type": "string"}},
+                "working_directory": {"type": "string"},
+                "timeout_ms": {"type": "integer"},
+            },
+            "required": ["command"],
+        },
+    },
+}
+"""Tools that the client runs without defining them. OpenAI's models know them from training."""
 _INPUT = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 _INPUT_START = re.compile(r'\s*\{\s*"input"\s*:\s*"')
 _CHARACTERS = re.compile(
@@ -45,6 +71,7 @@ class Offered:
     is_custom: bool
     function: FunctionDefinition
     """As the model sees it."""
+    is_built_in: bool = False
 
 
 def shown_name(name: str, namespace: Any) -> str:
@@ -52,33 +79,93 @@ def shown_name(name: str, namespace: Any) -> str:
     return f"{namespace}__{name}" if isinstance(namespace, str) and namespace else name
 
 
-def offered_tools(tools: Sequence[Any]) -> dict[str, Offered]:
-    """The tools that the client runs, by the name that the model sees.
+def offered_tools(tools: Sequence[Any], items: Sequence[Mapping[str, Any]] = ()) -> dict[str, Offered]:
+    """The tools that the client runs after `items`, by the name that the model sees.
 
     Raises:
-        BadParameter: a definition is malformed.
+        BadParameter: a definition is malformed, or there are too many.
         UnsupportedParameter: a tool cannot be offered, or OpenAI would run all of them.
     """
-    hosted = [tool for tool in tools if _is_hosted(tool)]
-    if hosted and len(hosted) == len(tools):
-        what = f"{shown(hosted[0]['type'])} is a tool hosted by OpenAI, which is not supported"
+    changes = [*_changes(tools, items)]
+    if tools and len(changes) == len(tools) and all(map(_is_hosted, tools)):
+        what = f"{shown(tools[0]['type'])} is a tool hosted by OpenAI, which is not supported"
         raise UnsupportedParameter("tools", what, do="define a function that your program runs")
-    found = (
-        offered
-        for index, tool in enumerate(tools)
-        if tool not in hosted
-        for offered in _offered(tool, f"tools.{index}", None)
-    )
-    return {offered.function.name: offered for offered in found}
+    known: dict[str, Offered] = {}
+    removed: set[str] = set()
+    for change, tool, path in changes:
+        if change == "clear":
+            removed.update(known)
+        elif change == "remove":
+            removed.update(_referred(tool, path, known))
+        elif change == "restore":
+            removed.difference_update(_referred(tool, path, known))
+        elif not _is_hosted(tool):
+            for offered in _offered(tool, path, None):
+                known[offered.function.name] = offered
+                removed.discard(offered.function.name)
+    if len(known) - len(removed) > MAX_TOOLS and len(changes) > len(tools):
+        raise BadParameter("input", f"'input' declares {len(known)} tools", expected=f"at most {MAX_TOOLS}")
+    return {name: offered for name, offered in known.items() if name not in removed}
 
 
-def hosted_tool_warnings(tools: Sequence[Any]) -> list[str]:
+def hosted_tool_warnings(tools: Sequence[Any], items: Sequence[Mapping[str, Any]] = ()) -> list[str]:
     """A warning for each tool that OpenAI would run."""
-    return [left_out(f"tools.{at}", "only OpenAI runs this tool") for at, tool in enumerate(tools) if _is_hosted(tool)]
+    return [
+        left_out(path, f"only OpenAI runs {shown(tool['type'])}")
+        for change, tool, path in _changes(tools, items)
+        if change == "define" and _is_hosted(tool)
+    ]
 
 
 def _is_hosted(tool: Any) -> bool:
-    return isinstance(tool, Mapping) and str(tool.get("type")).startswith(_HOSTED)
+    return isinstance(tool, Mapping) and str(tool.get("type")).startswith(_HOSTED) and tool.get("execution") != "client"
+
+
+_Change = tuple[Literal["define", "restore", "remove", "clear"], Any, str]
+"""With the tool or the reference to it, and its path."""
+
+
+def _changes(tools: Sequence[Any], items: Sequence[Mapping[str, Any]]) -> Iterator[_Change]:
+    for index, tool in enumerate(tools):
+        yield "define", tool, f"tools.{index}"
+    for index, item in enumerate(items):
+        if item.get("type") in ("additional_tools", "tool_search_output"):
+            for tool, path in _entries(item, "tools", f"input.{index}"):
+                yield "define", tool, path
+        elif item.get("type") == "configuration_update" and item.get("tools") is not None:
+            yield from _update(item["tools"], f"input.{index}.tools")
+
+
+def _update(update: Any, path: str) -> Iterator[_Change]:
+    if not isinstance(update, Mapping):
+        raise BadParameter(path, what_is(path, update), expected="an object with 'add', 'remove' or 'replace'")
+    if update.get("replace") is not None:
+        yield "clear", None, path
+    for reference, where in _entries(update, "remove", path):
+        yield "remove", reference, where
+    for entry, where in (*_entries(update, "replace", path), *_entries(update, "add", path)):
+        if "reference" in entry:
+            yield "restore", entry["reference"], f"{where}.reference"
+        else:
+            yield "define", entry.get("definition"), f"{where}.definition"
+
+
+def _entries(parent: Mapping[str, Any], name: str, path: str) -> list[tuple[Mapping[str, Any], str]]:
+    """The objects in the list `name`, with their paths."""
+    entries = parent.get(name) or []
+    if not isinstance(entries, list) or not all(isinstance(entry, Mapping) for entry in entries):
+        raise BadParameter(f"{path}.{name}", what_is(f"{path}.{name}", entries), expected="a list of objects")
+    return [(entry, f"{path}.{name}.{index}") for index, entry in enumerate(entries)]
+
+
+def _referred(reference: Any, path: str, known: Mapping[str, Offered]) -> list[str]:
+    """The names of the tools that `reference` selects."""
+    if not isinstance(reference, Mapping):
+        raise BadParameter(path, what_is(path, reference), expected="a reference to a tool")
+    if reference.get("type") == "namespace":
+        return [name for name, tool in known.items() if tool.namespace == reference.get("name")]
+    name = shown_name(str(reference.get("name") or reference.get("type")), reference.get("namespace"))
+    return [name] if name in known else []
 
 
 def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
@@ -88,6 +175,10 @@ def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
     if kind == "namespace" and namespace is None and isinstance(tool.get("tools"), list):
         for index, inner in enumerate(tool["tools"]):
             yield from _offered(inner, f"{path}.tools.{index}", str(tool.get("name")))
+        return
+    if isinstance(kind, str) and kind in _BUILT_IN:
+        function = validated(FunctionDefinition, {**_BUILT_IN[kind], **without_nulls(tool), "name": kind}, path)
+        yield Offered(kind, None, is_custom=False, function=function, is_built_in=True)
         return
     if kind not in ("function", "custom"):
         raise UnsupportedParameter(
@@ -131,6 +222,8 @@ def call_item(call: ToolCall, offered: Mapping[str, Offered]) -> dict[str, Any]:
     tool = offered.get(call.name)
     if tool is None:
         return {"type": "function_call", "name": call.name, "arguments": call.arguments}
+    if tool.is_built_in:
+        return _built_in_item(tool.name, parsed_arguments(call.arguments or "{}"))
     item = {"name": tool.name, **({"namespace": tool.namespace} if tool.namespace else {})}
     if not tool.is_custom:
         return {"type": "function_call", **item, "arguments": call.arguments}
@@ -139,12 +232,23 @@ def call_item(call: ToolCall, offered: Mapping[str, Offered]) -> dict[str, Any]:
     return {"type": "custom_tool_call", **item, "input": text if isinstance(text, str) else call.arguments}
 
 
+def _built_in_item(name: str, arguments: Any) -> dict[str, Any]:
+    if name == "tool_search":
+        return {"type": "tool_search_call", "execution": "client", "arguments": arguments}
+    given = arguments if isinstance(arguments, dict) else {}
+    command = given.get("command") or []
+    words = ["sh", "-c", command] if isinstance(command, str) else command
+    return {"type": "local_shell_call", "action": {"env": {}, **given, "type": "exec", "command": words}}
+
+
 class OpenCall:
     """A call that is being generated. Its text is the arguments of a function, or the decoded `input` of a custom tool."""
 
     def __init__(self, name: str, offered: Mapping[str, Offered]) -> None:
         self._name, self._offered = name, offered
         self._is_custom = name in offered and offered[name].is_custom
+        self.has_text = not (name in offered and offered[name].is_built_in)
+        """Otherwise its arguments are objects, which come with the complete item."""
         self.prefix, self.field, self.event = (
             ("ctc", "input", "response.custom_tool_call_input")
             if self._is_custom
@@ -157,11 +261,16 @@ class OpenCall:
 
     def item(self) -> dict[str, Any]:
         """The item with the text so far, without ids."""
+        if not self.has_text:
+            return call_item(ToolCall(self._name, "".join(self._texts)), self._offered)
         return {**call_item(ToolCall(self._name, ""), self._offered), self.field: "".join(self._texts)}
 
     def push(self, delta: CallDelta) -> str:
         """The text that `delta` adds."""
         self._arguments.append(delta.arguments)
+        if not self.has_text:
+            self._texts = self._arguments if delta.end == "complete" else []
+            return ""
         if delta.end == "complete":
             whole = call_item(ToolCall(self._name, "".join(self._arguments)), self._offered)[self.field]
             sent, self._texts = sum(map(len, self._texts)), [whole]
