@@ -23,6 +23,7 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
+from meshinfer.api.billing_line import without_billing_lines
 from meshinfer.api.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
 from meshinfer.api.call_stream import until_broken_call
 from meshinfer.api.client_keys import require_share
@@ -244,7 +245,8 @@ class Generation:
         raise DeadlineExceeded(f"the prompt was not tokenised within {seconds:.0f} s", do="try again")
 
     async def _prepare(self, images: LaidOutImages) -> PreparedSessions:
-        ask = sent = self.ask
+        ask = self.ask
+        sent = tuple(without_billing_lines(ask.messages))
         card = await self._backend.model_card(ask.model_id)
         if not ask.unload:  # `ollama stop` asks for it in this way
             require_language_model(card)
@@ -260,7 +262,7 @@ class Generation:
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
         salt = self.client_key_id if self.stores_cache else None
-        dated = await self._with_date(ask, sent.messages) if model.prints_date and ask.messages else ask
+        dated = await self._with_date(ask, sent) if model.prints_date and ask.messages else ask
         tokenise = partial(tokenised_prompts, dated, model, card.vocab_size, seed, most_tokens, budget, images, salt)
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
@@ -285,7 +287,7 @@ class Generation:
             )
         examples = sum(role != "system" for role, _ in own.messages)  # they go first, and the client has not sent them
         self._dropped_messages = max(0, prompts[0].dropped_messages - examples)
-        await self._explain_miss(replace(ask, messages=sent.messages), prompts)
+        await self._explain_miss(replace(ask, messages=sent), prompts)
         workload, files = self._workload(card), {image.digest: image for image, _ in images}
         for token_id, _ in ask.sampling.get("logit_bias", ()):
             if token_id >= card.vocab_size:
@@ -342,13 +344,8 @@ class Generation:
     async def _explain_miss(self, ask: GenerationInput, prompts: Sequence[Prompt]) -> None:
         ids, dropped = prompts[0].token_ids, prompts[0].dropped_messages
         # The prompts of a batch and of fill-in-the-middle are no turns of a conversation.
-        if (
-            len(ids) < LEAST_LOST_TOKENS
-            or len(prompts) > 1
-            or ask.suffix
-            or ask.exact_prompt
-            or ask.max_new_tokens == 0
-        ):
+        is_turn = len(prompts) == 1 and not (ask.suffix or ask.exact_prompt) and ask.max_new_tokens != 0
+        if not is_turn or len(ids) < LEAST_LOST_TOKENS:
             return
         explain = partial(self.recent_prompts.explain, ask, ids, dropped, self.client_key_id, stores=self.stores_cache)
         if explanation := await trio.to_thread.run_sync(explain, abandon_on_cancel=True):

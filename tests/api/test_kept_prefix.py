@@ -89,7 +89,8 @@ async def test_a_conversation_keeps_its_time_also_after_a_restart(tmp_path: Path
         backend = FakeBackend(tmp_path)
         write_tiny_text(tmp_path / "tiny", chat_template=template)
         async with running(tmp_path, backend=backend, context_tokens=4096) as server:
-            await post(server, messages=messages)
+            billing = says("system", f"x-anthropic-billing-header: cch={len(prompts)};")
+            await post(server, messages=[billing, *messages])
         prompts.append(backend.requests[0].prompt_ids)
     first, second, new_conversation, third = prompts
     assert first == second[: len(first)]
