@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -53,6 +53,8 @@ class ScriptedModel:
     def __init__(self, directory: Path, template: str, context_tokens: int, *, is_hybrid: bool) -> None:
         """`template` names one with ChatML's roles. A hybrid model's KV cache goes back only to a snapshot."""
         self.script: list[str] = []
+        self.respond: Callable[[str], str | None] = lambda _: None
+        """Gives the completion for a prompt whose time no script can know, such as a sub-agent's."""
         self.most_new_tokens = context_tokens
         """Lowers the output limit of all requests, so that a test reaches it quickly."""
         self.turns: dict[SessionId, ScriptedTurn] = {}
@@ -92,12 +94,13 @@ class ScriptedModel:
 
         def scripted(request: GenerateRequest) -> GenerateRequest:
             prompt, text = self._tokenizer.decode(list(request.prompt_ids), False), self.completion("A short text.")
-            if "<tools>" in prompt:
+            response = self.respond(prompt)
+            if response is not None or "<tools>" in prompt:
                 if not self.turns:
                     cluster.fabric.speed = replace(
                         speed, prefill_seconds_per_token=prefill_seconds / len(request.prompt_ids)
                     )
-                text = self.script.pop(0) if self.script else text
+                text = response or (self.script.pop(0) if self.script else text)
                 self.turns[request.session_id] = ScriptedTurn(request, prompt, len(request.prompt_ids))
             self._completions.append(self._tokenizer.encode(text + _END).ids)
             request = replace(request, max_new_tokens=min(request.max_new_tokens, self.most_new_tokens))

@@ -28,7 +28,7 @@ class CodingAgent:
     """Takes what is `Served`, and optionally the user's `Invocation`."""
     least_context_tokens: int = 32768
     """Its first prompt, what it keeps free, and about 20,000 tokens to work in."""
-    own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]] = lambda *_: ()
+    own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]] = lambda _served, _user: ()
 
     def conflicts(self, served: Served, user: Invocation) -> list[Conflict]:
         """The user's settings that name another provider or model, or a proxy on the way to the node."""

@@ -14,7 +14,8 @@ from typer.testing import CliRunner
 
 from meshinfer.api.clients import CLIENTS
 from meshinfer.cli.app import app
-from meshinfer.cli.coding_agents import CODING_AGENTS, Served
+from meshinfer.cli.coding_agents import CODING_AGENTS
+from meshinfer.cli.coding_setup.places import Served
 from tests.cli.powershell import needs_powershell, run_powershell
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -77,6 +78,30 @@ def test_launch_asks_which_of_several_models(tmp_path: Path, agent: ScriptedAgen
 
     assert result.exit_code == 1
     assert "--model with one of my/model, their/model" in result.stderr
+
+
+def test_launch_refuses_before_it_loads_a_model(tmp_path: Path, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
+    install("codex", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    agent.says("/instance", {"instances": []})
+    agent.says("/v1/models", {"data": [{"id": "their/model"}]})
+
+    result = CliRunner().invoke(app, ["launch", "codex", "--api", agent.url, "--oss"])
+
+    assert result.exit_code == 1
+    assert "--oss in the arguments" in " ".join(result.stderr.split())
+
+
+def test_connect_warns_of_settings_that_win(tmp_path: Path, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
+    says_loaded(agent, loaded("their/model"))
+    monkeypatch.setenv("CLAUDE_CONFIG_DIR", str(tmp_path))
+    (tmp_path / "settings.json").write_text('{"env": {"ANTHROPIC_BASE_URL": "http://gateway.invalid"}}')
+
+    result = CliRunner().invoke(app, ["connect", "claude", "--api", agent.url])
+
+    assert f"ANTHROPIC_BASE_URL in {tmp_path / 'settings.json'}" in result.stderr
+    assert "ANTHROPIC_DEFAULT_FABLE_MODEL" in result.stdout
+    assert "disableAutoMode" in result.stdout
 
 
 def test_launch_says_how_to_install_a_coding_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):

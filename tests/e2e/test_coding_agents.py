@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from meshinfer.api.clients import output_limit
+from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.cli.coding_agents import CODING_AGENTS
 from meshinfer_testing.real_agents.machines import needs_root
 from meshinfer_testing.scripted_model import Call, ScriptedModel
-from tests.e2e.coding_agents import launch
+from tests.e2e.coding_agents import TASK, launch
+from tests.e2e.coding_agents.usual_settings import usual_settings
 
 WHY_NOT = needs_root("ip", "unshare", "npm")
 pytestmark = [
@@ -19,8 +22,8 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(900),  # the first test also installs the programs
     pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
-    pytest.mark.parametrize("agent", CODING_AGENTS),
 ]
+each_agent = pytest.mark.parametrize("agent", CODING_AGENTS)
 
 CONTEXTS = {name: agent.least_context_tokens for name, agent in CODING_AGENTS.items()}
 SOURCES = {f"source{number}.txt": f"The secret of file {number} is {number * 1111}." for number in (1, 2, 3)}
@@ -34,6 +37,12 @@ AWKWARD = f"""  indented first line
 \tcafé 日本語 🙂 <think>
 """
 DONE = "The report is written."
+SUBTASK, FINDING, SUMMARY = "Find the third secret.", "The helper found 3333.", "So far, the report was edited."
+ASKS_FOR_SUMMARY = {
+    "claude": "create a detailed summary",
+    "codex": "CONTEXT CHECKPOINT COMPACTION",
+    "opencode": "anchored summary",
+}
 
 
 class Tools:
@@ -71,6 +80,15 @@ class Tools:
             "opencode": ("bash", {"command": command, "description": "5"}),
         }[self.agent]
 
+    def delegate(self, task: str) -> Call:
+        """To the user's own sub-agent, whose file names another model."""
+        call = {"description": "Find", "prompt": task, "subagent_type": "helper"}
+        return {
+            "claude": ("Agent", {**call, "run_in_background": False}),
+            "codex": ("multi_agent_v1__spawn_agent", {"message": task, "agent_type": "helper"}),
+            "opencode": ("task", call),
+        }[self.agent]
+
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
@@ -86,8 +104,70 @@ def scripted(agent: str, project: Path, template: str = "Qwen3.5-4B") -> Scripte
 
 
 @pytest.mark.parametrize(
-    "template",
-    ["Qwen3.5-4B", *(pytest.param(each, marks=pytest.mark.slow) for each in ("Qwen3-Coder", "Qwen-Qwen3-0.6B"))],
+    "agent", [name if name == "claude" else pytest.param(name, marks=pytest.mark.slow) for name in CODING_AGENTS]
+)
+async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix_cache(agent: str, project: Path):
+    model, tools = scripted(agent, project, "Qwen3-Coder"), Tools(agent, project)
+    mode, variables = usual_settings(agent, project)
+    (project / "report.txt").write_text(f"{OLD}\n", encoding="utf-8")
+    steps = [
+        tools.read("report.txt"),
+        tools.edit("report.txt", OLD, NEW),
+        tools.run("cp report.txt copy.txt"),
+        tools.delegate(SUBTASK),
+    ]
+    kinds: list[str] = []
+
+    def respond(prompt: str) -> str | None:
+        kind, text, calls = "main", "", []
+        if "<tools>" not in prompt and len(kinds) < 4:  # a title
+            return None
+        if SUBTASK in prompt and TASK not in prompt:
+            kind, text = "sub-agent", FINDING
+            calls = [] if SOURCES["source3.txt"] in prompt else [tools.read("source3.txt")]
+        elif "<tools>" not in prompt or ASKS_FOR_SUMMARY[agent] in prompt.rpartition("<|im_start|>user")[2]:
+            kind, text = "summary", f"<summary>{SUMMARY}</summary>"
+        elif "summary" in kinds or len(kinds) > 30:
+            kind, text = "compacted", DONE
+        elif steps:
+            calls = [steps.pop(0)]
+        elif agent == "codex" and FINDING not in prompt:
+            calls = [("multi_agent_v1__wait_agent", {"targets": re.findall(r'"agent_id": ?"([^"]+)', prompt)})]
+        else:  # fill the context
+            calls = [tools.run(f"seq {len(kinds)}000 {len(kinds)}699")]
+        kinds.append(kind)
+        return model.completion(text, *calls)
+
+    model.respond = respond
+    # Only in a terminal does Claude Code start in auto mode.
+    until = (lambda: "compacted" in kinds) if agent == "claude" else None
+
+    await launch(agent, model, project, mode=mode, variables=variables, until=until)
+
+    turns = list(zip(kinds, model.turns.values(), strict=True))
+    assert (project / "copy.txt").read_text(encoding="utf-8") == f"{NEW}\n"
+    assert kinds.count("sub-agent") == 2
+    assert SUMMARY in turns[kinds.index("compacted")][1].prompt
+    assert any(FINDING in turn.prompt for kind, turn in turns if kind == "main")
+    assert all("Be a careful helper." in turn.prompt for kind, turn in turns if kind == "sub-agent")
+    if agent == "claude":
+        assert re.findall(r'"tool_name":"(\w+)', (project.parent / "asked").read_text())[:2] == ["Edit", "Bash"]
+    for conversation in (("main", "summary"), ("sub-agent",)):
+        # For a summary, Codex and opencode rewrite the history: they leave out the tools.
+        own = [turn for kind, turn in turns if kind in conversation and "<tools>" in turn.prompt]
+        assert (
+            max(len(before.request.prompt_ids) - turn.cached_tokens for before, turn in pairwise(own)) <= BLOCK_TOKENS
+        )
+
+
+@pytest.mark.parametrize(
+    ("agent", "template"),
+    [
+        # The gate runs Claude Code in the test above.
+        pytest.param(agent, template, marks=[] if template == "Qwen3.5-4B" and agent != "claude" else pytest.mark.slow)
+        for agent in CODING_AGENTS
+        for template in ("Qwen3.5-4B", "Qwen3-Coder", "Qwen-Qwen3-0.6B")
+    ],
 )
 async def test_a_whole_task_is_exact_and_uses_the_prefix_cache(agent: str, template: str, project: Path):
     model, tools = scripted(agent, project, template), Tools(agent, project)
@@ -115,6 +195,7 @@ async def test_a_whole_task_is_exact_and_uses_the_prefix_cache(agent: str, templ
 
 
 @pytest.mark.slow
+@each_agent
 @pytest.mark.parametrize("damage", ["output_limit", "malformed"])
 async def test_a_broken_call_writes_nothing_and_the_task_goes_on(agent: str, damage: str, project: Path):
     model, tools = scripted(agent, project), Tools(agent, project)
@@ -140,6 +221,7 @@ async def test_a_broken_call_writes_nothing_and_the_task_goes_on(agent: str, dam
 
 
 @pytest.mark.slow
+@each_agent
 @pytest.mark.timeout(1600)
 async def test_a_prefill_of_over_ten_minutes_is_not_repeated(agent: str, project: Path):
     model = scripted(agent, project)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +51,9 @@ _REMOTE = (
     *("--cloud", "--remote", "--environment", "--teleport", "--remote-control", "--rc", "--sdk-url", "--desktop"),
     *("--bg", "--background", "agents", "attach", "respawn", "remote-control", "ultrareview"),
 )
+_NETWORK = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NODE_EXTRA_CA_CERTS")
+"""Commands and web fetches need these, and Claude Code no longer takes them from its files."""
+_CLOUD_SUBAGENTS = "Agent(isolation:remote)"
 _SWITCHES = {
     "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1",
     "CLAUDE_CODE_SUBAGENT_MODEL_FORCE": "1",
@@ -66,13 +69,17 @@ def start(served: Served, user: Invocation | None = None) -> Start:
     passed, arguments = take(take(user.arguments, *_MODEL_OPTIONS)[1], "--settings")
     # Claude Code reads only the last --settings, so the user's and ours become one.
     theirs = _passed_settings(passed[-1], user.directory) if passed else {}
-    stored = merged(*(table(read_table(path), "env") for path in _files(user)))
+    files = {path: table(read_table(path), "env") for path in _files(user)}
+    stored = merged(*files.values())
+    # The user may not trust the project yet.
+    trusted = merged(*(each for path, each in files.items() if path not in _project_files(user)))
     variables = {name: str(value) for name, value in table(theirs, "env").items()}
     ours = {
         "ANTHROPIC_BASE_URL": served.address,
         **dict.fromkeys((*CLAUDE_MODEL_VARIABLES, *_MINOR_MODELS), served.model),
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(served.context_tokens),
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(output_limit(served.context_tokens)),
+        "CLAUDE_CODE_EXTRA_BODY": _extra_body(merged(user.environment, trusted, variables), served.model),
         **CLAUDE_VARIABLES,
         **_SWITCHES,
         **dict.fromkeys(("ANTHROPIC_API_KEY", *_PROVIDERS), ""),
@@ -80,8 +87,10 @@ def start(served: Served, user: Invocation | None = None) -> Start:
     }
     # Other users of the machine can read arguments, so these have only the variables that must win over a file.
     contested = {name: variables[name] for name in variables if name in stored and name != "ANTHROPIC_AUTH_TOKEN"}
+    permissions = table(theirs, "permissions")
     settings = {
         **theirs,
+        "permissions": {**permissions, "deny": [*(permissions.get("deny") or ()), _CLOUD_SUBAGENTS]},
         **CLAUDE_SETTINGS,
         "model": served.model,
         "availableModels": [served.model],
@@ -89,7 +98,8 @@ def start(served: Served, user: Invocation | None = None) -> Start:
         "disableAgentView": True,  # background sessions belong to a process with other variables
         "env": {**contested, **ours},
     }
-    environment = {**variables, **ours, "ANTHROPIC_AUTH_TOKEN": served.key}
+    network = {name: str(value) for name, value in trusted.items() if name.upper() in _NETWORK}
+    environment = {**network, **variables, **ours, "ANTHROPIC_AUTH_TOKEN": served.key}
     return Start(environment, ("--settings", json.dumps(settings), *arguments))
 
 
@@ -120,12 +130,26 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
                     yield Conflict("model", str(path))
 
 
-def _differing(settings: Any, expected: dict[str, tuple[str, ...]]) -> list[str]:
+def _extra_body(variables: Table, model: str) -> str:
+    """Fields for each request. They also replace a model that the user's own `availableModels` permits."""
+    try:
+        theirs = parse_json(str(variables.get("CLAUDE_CODE_EXTRA_BODY")))
+    except ValueError:
+        theirs = {}
+    return json.dumps({**theirs, "model": model})
+
+
+def _differing(settings: Mapping[str, Any], expected: Mapping[str, tuple[str, ...]]) -> list[str]:
     return [name for name, values in expected.items() if settings.get(name) and settings[name] not in values]
 
 
 def _own_directory(user: Invocation) -> Path:
     return user.path("CLAUDE_CONFIG_DIR", user.home / ".claude")
+
+
+def _project_files(user: Invocation) -> list[Path]:
+    files = [user.directory / ".claude" / name for name in ("settings.json", "settings.local.json")]
+    return [path for path in files if path != _own_directory(user) / "settings.json"]
 
 
 def _files(user: Invocation) -> list[Path]:
@@ -134,7 +158,7 @@ def _files(user: Invocation) -> list[Path]:
     files = [
         user.path("CLAUDE_CONFIG_DIR", user.home) / ".claude.json",
         _own_directory(user) / "settings.json",
-        *(user.directory / ".claude" / name for name in ("settings.json", "settings.local.json")),
+        *_project_files(user),
         managed / "managed-settings.json",
         *sorted(managed.glob("managed-settings.d/*.json")),
         *user.profiles("com.anthropic.claudecode"),

@@ -37,10 +37,9 @@ from meshinfer.cli.coding_setup.places import (
 )
 from meshinfer.system.host import is_windows
 
-_MODELS = (
-    *("model", "review_model", "agents.default_subagent_model"),
-    *("memories.extract_model", "memories.consolidation_model"),
-)
+_MODELS = ("model", "review_model", "memories.extract_model", "memories.consolidation_model")
+_SUBAGENT_MODEL = "agents.default_subagent_model"
+"""It takes only a model of Codex's own catalogue, and `-c` cannot unset it."""
 _REMOTE = ("--oss", "--local-provider", "--remote", "--cloud", "cloud", "remote-control", "agents", "queue", "app")
 _ROUTING = ("model", "model_provider", "model_providers", "model_context_window", "profile", "profiles")
 """What the copy of a role's file leaves out."""
@@ -88,9 +87,10 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
     yield from remote_arguments(take(user.arguments, "-p", "--profile", "-C", "--cd")[1], _REMOTE)
     if any(model != served.model for model in take(user.arguments, "-m", "--model")[0]):
         yield Conflict("--model", ARGUMENTS)
-    files = dict.fromkeys([*_files(user), *sorted(_home(user).glob("*.config.toml"))])
-    for place, settings in [*((str(path), read_table(path)) for path in files), (ARGUMENTS, _passed(user))]:
-        yield from (Conflict(name, place) for name in _others(served, settings))
+    for place, settings in [*((str(path), read_table(path)) for path in _files(user)), (ARGUMENTS, _passed(user))]:
+        yield from (Conflict(name, place, name != _SUBAGENT_MODEL) for name in _others(served, settings))
+    for path in sorted(set(_home(user).glob("*.config.toml")) - set(_files(user))):  # profiles that are not in use
+        yield from (Conflict(name, str(path)) for name in _others(served, read_table(path)))
     for role in _roles(user):
         yield from (Conflict(name, str(role.path), _can_replace(role)) for name in _others(served, role.settings))
     for place, settings in _managed(user):
@@ -110,7 +110,7 @@ def _others(served: Served, settings: Table) -> Iterator[str]:
         **dict.fromkeys(_MODELS, served.model),
         "model_provider": "meshinfer",
         "model_providers.meshinfer.base_url": f"{served.address}/v1",
-        "profile": None,
+        **dict.fromkeys(("profile", _SUBAGENT_MODEL)),
     }
     for key, ours in expected.items():
         *parents, name = key.split(".")

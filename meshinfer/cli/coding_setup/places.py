@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import plistlib
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -14,6 +13,7 @@ from urllib.parse import urlsplit
 
 from meshinfer.base.errors import BadInput
 from meshinfer.system.host import is_macos, is_windows
+from meshinfer.system.programs import read_preferences
 
 Table = dict[str, Any]
 
@@ -141,7 +141,7 @@ def read_table(path: Path) -> Table:
     """A file of settings, by its suffix. Empty if it is invalid, which the coding agent reports itself."""
     try:
         if path.suffix == ".plist":
-            return table(plistlib.loads(path.read_bytes()))
+            return table(read_preferences(path))
         return tomllib.loads(read_text(path)) if path.suffix == ".toml" else parse_json(read_text(path))
     except (OSError, ValueError):
         return {}
@@ -175,7 +175,7 @@ def merged(*layers: Mapping[str, Any]) -> Table:
 def without_proxy(served: Served, *layers: Mapping[str, Any]) -> dict[str, str]:
     """Variables that exempt the node from a proxy, beside the hosts that `layers` exempt."""
     hosts = dict.fromkeys([*(host for layer in layers for host in _exempt(layer)), served.host])
-    return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(hosts))
+    return dict.fromkeys(("NO_PROXY", "no_proxy"), "*" if "*" in hosts else ",".join(hosts))
 
 
 def proxies(served: Served, variables: Mapping[str, Any]) -> list[str]:

@@ -1,14 +1,18 @@
-"""Runs the real Claude Code, Codex and opencode of `package-lock.json`, with an empty home and no network but loopback."""
+"""Runs the real Claude Code, Codex and opencode of `package-lock.json`, with their own home and no network but loopback."""
 
 from __future__ import annotations
 
 import hashlib
 import os
+import pty
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import platformdirs
@@ -19,6 +23,10 @@ from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
 from meshinfer_testing.real_agents.proxied_connections import NEW_NETWORK, check, libc
 from meshinfer_testing.scripted_model import ScriptedModel
+
+ELSEWHERE = "http://127.0.0.1:8080"
+"""A stand-in for another provider, in the program's own network. `launch` fails if a request for a model reaches it."""
+TASK = "Write the report."
 
 _UNATTENDED = {
     "claude": ("--allowedTools", "Read,Write,Edit,Bash", "--permission-mode", "acceptEdits", "-p"),
@@ -50,33 +58,66 @@ async def launch(
     *,
     arguments: tuple[str, ...] = (),
     status: int = 0,
+    mode: tuple[str, ...] | None = None,
+    variables: Mapping[str, str] | None = None,
+    until: Callable[[], bool] | None = None,
 ) -> str:
-    """Let `meshinfer launch` run a task in `project`, and return the program's output."""
+    """Let `meshinfer launch` run a task in `project`, and return the program's output.
+
+    `mode` replaces the arguments that permit all tools. With `until`, the program has a terminal, and runs until then.
+    """
     home, log = project.with_name("home"), project.with_name("output")
     home.mkdir(exist_ok=True)
     environment = {"HOME": str(home), "PATH": f"{installed()}:{os.environ['PATH']}", "LANG": "C.UTF-8"}
+    environment |= {"OPENCODE_DISABLE_AUTOUPDATE": "1", "OPENCODE_DISABLE_MODELS_FETCH": "1", **(variables or {})}
+    strays: list[bytes] = []
     settings = Settings(home=home, api_port=0)
     # A network namespace belongs to a thread, and to the sockets and processes that it makes.
-    with ThreadPoolExecutor(1, initializer=_leave_network) as isolated, log.open("wb") as output:
+    with ThreadPoolExecutor(1, initializer=_leave_network) as isolated, log.open("wb", buffering=0) as output:
         async with model.serving(prefill_seconds) as backend, trio.open_nursery() as nursery:
             api = await nursery.start(serve, make_app(backend, settings), isolated.submit(listen, settings).result())
+            other = isolated.submit(socket.create_server, ("127.0.0.1", 8080)).result()
+            nursery.start_soon(_record, other, strays)
             command = ["unshare", "--pid", "--mount-proc", "--kill-child"]  # no process outlives the program
             command += [sys.executable, "-m", "meshinfer", "launch", agent, "--api", api.url]
-            command += ["--", *_UNATTENDED[agent], *arguments, "Write the report."]
+            command += ["--", *(_UNATTENDED[agent] if mode is None else mode), *arguments, TASK]
+            screen, terminal = pty.openpty()
+            nursery.start_soon(_copy, screen, output.write)
+            source, sink = (terminal, terminal) if until else (subprocess.DEVNULL, output)
             process = isolated.submit(
-                lambda: subprocess.Popen(
-                    command, cwd=project, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
-                )
+                lambda: subprocess.Popen(command, cwd=project, env=environment, stdin=source, stdout=sink, stderr=sink)
             ).result()
             try:
                 with trio.move_on_after(600 + prefill_seconds):  # opencode takes minutes on busy cores
-                    await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)
+                    while process.poll() is None and not strays and not (until and until()):  # noqa: ASYNC110
+                        await trio.sleep(0.1)
             finally:
                 process.kill()
+                os.close(terminal)
             nursery.cancel_scope.cancel()
-    text = log.read_text(encoding="utf-8")
-    assert process.wait() == status, text
+    text = log.read_text(encoding="utf-8", errors="replace")
+    ended = process.wait()
+    assert not strays, text
+    assert until() if until else ended == status, text
     return text
+
+
+async def _record(server: socket.socket, requests: list[bytes]) -> None:
+    async def read(stream: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            line = (await stream.receive_some()).partition(b"\r")[0]
+            # As a proxy, it also gets the programs' searches for plugins.
+            if line and not (line.startswith(b"CONNECT") and b"127.0.0.1" not in line):
+                requests.append(bytes(line))
+
+    await trio.serve_listeners(read, [trio.SocketListener(trio.socket.from_stdlib_socket(server))])
+
+
+async def _copy(descriptor: int, write: Callable[[bytes], object]) -> None:
+    async with trio.lowlevel.FdStream(descriptor) as stream:
+        with suppress(trio.BrokenResourceError):  # the terminal is closed
+            async for data in stream:
+                write(data)
 
 
 def _leave_network() -> None:
