@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import plistlib
-import sys
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,11 +19,6 @@ SERVED = Served("http://127.0.0.1:1234", "our-key", "ours", 70000)
 OTHER = "http://other.invalid"
 AGENT = "---\ndescription: Helps\nmodel: 'other/large' # the best\n---\nSay {env:HOME}."
 ROLE = 'name = "helper"\nmodel = "gpt-5"\nmodel_provider = "other"\nmodel_instructions_file = "rules.md"\n'
-MANAGED_ON_LINUX = [
-    ("codex", "etc/codex/requirements.toml", 'model_provider = "other"', False),
-    ("codex", "etc/codex/managed_config.toml", 'model_provider = "other"', False),
-    ("opencode", "etc/opencode/opencode.json", {"enabled_providers": ["other"]}, False),
-]
 
 
 def user(root: Path, files: Mapping[str, Any], *arguments: str, **variables: str) -> Invocation:
@@ -50,7 +44,9 @@ def user(root: Path, files: Mapping[str, Any], *arguments: str, **variables: str
         ("codex", "home/.codex/.env", f"export HTTP_PROXY='{OTHER}'\nNO_PROXY=example.com", False),
         ("opencode", "project/opencode.jsonc", '{/* a, */ "small_model": "a//b", // c\n}', True),
         ("opencode", "home/.config/opencode/agent/team/helper.md", AGENT, True),
-        *(MANAGED_ON_LINUX if sys.platform == "linux" else ()),
+        ("codex", "etc/codex/requirements.toml", 'model_provider = "other"', False),
+        ("codex", "etc/codex/managed_config.toml", 'model_provider = "other"', False),
+        ("opencode", "etc/opencode/opencode.json", {"enabled_providers": ["other"]}, False),
     ],
 )
 def test_a_conflict_names_its_file(agent: str, file: str, content: Any, can_override: bool, tmp_path: Path):

@@ -154,13 +154,15 @@ def _project_files(user: Invocation) -> list[Path]:
 
 def _files(user: Invocation) -> list[Path]:
     """The settings files, by rising precedence."""
-    managed = user.managed("etc/claude-code", "Library/Application Support/ClaudeCode", ("PROGRAMFILES", "ClaudeCode"))
+    managed = user.managed(
+        "etc/claude-code", "Library/Application Support/ClaudeCode", windows=("PROGRAMFILES", "ClaudeCode")
+    )
     files = [
         user.path("CLAUDE_CONFIG_DIR", user.home) / ".claude.json",
         _own_directory(user) / "settings.json",
         *_project_files(user),
-        managed / "managed-settings.json",
-        *sorted(managed.glob("managed-settings.d/*.json")),
+        *(each / "managed-settings.json" for each in managed),
+        *(path for each in managed for path in sorted(each.glob("managed-settings.d/*.json"))),
         *user.profiles("com.anthropic.claudecode"),
     ]
     return list(dict.fromkeys(files))

@@ -35,7 +35,6 @@ from meshinfer.cli.coding_setup.places import (
     take,
     without_proxy,
 )
-from meshinfer.system.host import is_windows
 
 _MODELS = ("model", "review_model", "memories.extract_model", "memories.consolidation_model")
 _SUBAGENT_MODEL = "agents.default_subagent_model"
@@ -122,8 +121,8 @@ def _home(user: Invocation) -> Path:
     return user.path("CODEX_HOME", user.home / ".codex")
 
 
-def _system(user: Invocation) -> Path:
-    return user.managed("etc/codex", "etc/codex", ("PROGRAMDATA", "OpenAI/Codex"))
+def _system(user: Invocation) -> list[Path]:
+    return user.managed("etc/codex", windows=("PROGRAMDATA", "OpenAI/Codex"))
 
 
 def _files(user: Invocation) -> list[Path]:
@@ -132,7 +131,7 @@ def _files(user: Invocation) -> list[Path]:
     upward = [directory, *directory.parents]
     depth = next((index for index, each in enumerate(upward) if (each / ".git").exists()), 0)
     files = [
-        _system(user) / "config.toml",
+        *(each / "config.toml" for each in _system(user)),
         _home(user) / "config.toml",
         *(_home(user) / f"{name}.config.toml" for name in take(user.arguments, "-p", "--profile")[0]),
         *(each / ".codex" / "config.toml" for each in upward[depth::-1]),
@@ -141,8 +140,10 @@ def _files(user: Invocation) -> list[Path]:
 
 
 def _managed(user: Invocation) -> Iterator[tuple[str, Table]]:
-    legacy = (_home(user) if is_windows() else _system(user)) / "managed_config.toml"
-    for path in (legacy, _system(user) / "requirements.toml"):
+    paths = [each / name for each in _system(user) for name in ("managed_config.toml", "requirements.toml")]
+    if "PROGRAMDATA" in user.environment:  # only Codex for Windows reads this one
+        paths.append(_home(user) / "managed_config.toml")
+    for path in paths:
         yield str(path), read_table(path)
     for path in user.profiles("com.openai.codex"):
         for key in ("config_toml_base64", "requirements_toml_base64"):
@@ -171,7 +172,7 @@ def _roles(user: Invocation) -> list[_Role]:
     roles: dict[str, _Role] = {}
     for directory, settings, is_file in [*layers, (user.directory, _passed(user), False)]:
         levels = (table(projects, str(each)).get("trust_level") for each in directory.parents)
-        is_own = not is_file or directory in (_home(user), _system(user))
+        is_own = not is_file or directory in (_home(user), *_system(user))
         is_trusted = is_own or next(filter(None, levels), None) == "trusted"
         names = dict.fromkeys(sorted(directory.glob("agents/**/*.toml")) if is_file else (), "")
         for name in table(settings, "agents"):

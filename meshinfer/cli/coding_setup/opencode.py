@@ -78,8 +78,8 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
         yield Conflict("--model", ARGUMENTS)
     for place, settings in _layers(user):
         yield from (Conflict(name, place) for name in _others(served, settings))
-    managed = user.managed("etc/opencode", "Library/Application Support/opencode", ("PROGRAMDATA", "opencode"))
-    for path in (*(managed / name for name in _NAMES), *user.profiles("ai.opencode.managed")):
+    managed = user.managed("etc/opencode", "Library/Application Support/opencode", windows=("PROGRAMDATA", "opencode"))
+    for path in (*(each / name for each in managed for name in _NAMES), *user.profiles("ai.opencode.managed")):
         yield from (Conflict(name, str(path), can_override=False) for name in _others(served, read_table(path)))
 
 

@@ -12,7 +12,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshinfer.base.errors import BadInput
-from meshinfer.system.host import is_macos, is_windows
 from meshinfer.system.programs import read_preferences
 
 Table = dict[str, Any]
@@ -73,11 +72,10 @@ class Invocation:
     def path(self, variable: str, default: Path) -> Path:
         return self.directory / (self.environment.get(variable) or default)
 
-    def managed(self, linux: str, macos: str, windows: tuple[str, str]) -> Path:
-        """An administrator's directory. On Windows, a variable names its parent."""
-        if is_windows():
-            return self.path(windows[0], self.root) / windows[1]
-        return self.root / (macos if is_macos() else linux)
+    def managed(self, *directories: str, windows: tuple[str, str]) -> list[Path]:
+        """An administrator's directories on all systems. On Windows, a variable names the parent."""
+        parent = self.environment.get(windows[0])
+        return [*(self.root / each for each in directories), *([Path(parent, windows[1])] if parent else ())]
 
     def profiles(self, domain: str) -> list[Path]:
         """The files in which macOS keeps the settings of a device management profile."""
