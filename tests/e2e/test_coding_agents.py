@@ -127,12 +127,14 @@ async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix
             calls = [] if SOURCES["source3.txt"] in prompt else [tools.read("source3.txt")]
         elif "<tools>" not in prompt or ASKS_FOR_SUMMARY[agent] in prompt.rpartition("<|im_start|>user")[2]:
             kind, text = "summary", f"<summary>{SUMMARY}</summary>"
-        elif "summary" in kinds or len(kinds) > 30:
+        elif "summary" in kinds or len(kinds) > 60:
             kind, text = "compacted", DONE
         elif steps:
             calls = [steps.pop(0)]
         elif agent == "codex" and FINDING not in prompt:
             calls = [("multi_agent_v1__wait_agent", {"targets": re.findall(r'"agent_id": ?"([^"]+)', prompt)})]
+        elif FINDING not in prompt:  # Claude Code runs a sub-agent in the background
+            calls = [tools.run("sleep 1")]
         else:  # fill the context
             calls = [tools.run(f"seq {len(kinds)}000 {len(kinds)}699")]
         kinds.append(kind)

@@ -25,8 +25,8 @@ from meshinfer.cli.coding_setup.places import (
     Conflict,
     Invocation,
     Served,
+    SettingsTable,
     Start,
-    Table,
     merged,
     parse_json,
     proxies,
@@ -130,7 +130,7 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
                     yield Conflict("model", str(path))
 
 
-def _extra_body(variables: Table, model: str) -> str:
+def _extra_body(variables: SettingsTable, model: str) -> str:
     """Fields for each request. They also replace a model that the user's own `availableModels` permits."""
     try:
         theirs = parse_json(str(variables.get("CLAUDE_CODE_EXTRA_BODY")))
@@ -168,7 +168,7 @@ def _files(user: Invocation) -> list[Path]:
     return list(dict.fromkeys(files))
 
 
-def _passed_settings(value: str, directory: Path) -> Table:
+def _passed_settings(value: str, directory: Path) -> SettingsTable:
     """The value of --settings, which is JSON or the path of a file."""
     path = None if value.lstrip().startswith("{") else directory / value
     try:

@@ -24,8 +24,8 @@ from meshinfer.cli.coding_setup.places import (
     Conflict,
     Invocation,
     Served,
+    SettingsTable,
     Start,
-    Table,
     merged,
     proxies,
     read_table,
@@ -50,7 +50,7 @@ class _Role:
 
     name: str
     path: Path
-    settings: Table
+    settings: SettingsTable
     is_trusted: bool
 
 
@@ -103,7 +103,7 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
         yield from (Conflict(name, str(path)) for name in proxies(served, stored))
 
 
-def _others(served: Served, settings: Table) -> Iterator[str]:
+def _others(served: Served, settings: SettingsTable) -> Iterator[str]:
     """The keys that name another provider or model."""
     expected = {
         **dict.fromkeys(_MODELS, served.model),
@@ -139,7 +139,7 @@ def _files(user: Invocation) -> list[Path]:
     return list(dict.fromkeys(files))
 
 
-def _managed(user: Invocation) -> Iterator[tuple[str, Table]]:
+def _managed(user: Invocation) -> Iterator[tuple[str, SettingsTable]]:
     paths = [each / name for each in _system(user) for name in ("managed_config.toml", "requirements.toml")]
     if "PROGRAMDATA" in user.environment:  # only Codex for Windows reads this one
         paths.append(_home(user) / "managed_config.toml")
@@ -151,9 +151,9 @@ def _managed(user: Invocation) -> Iterator[tuple[str, Table]]:
                 yield str(path), tomllib.loads(base64.b64decode(read_table(path).get(key, "")).decode())
 
 
-def _passed(user: Invocation) -> Table:
+def _passed(user: Invocation) -> SettingsTable:
     """The user's `-c` arguments. A value that is not TOML is a string."""
-    layers: list[Table] = []
+    layers: list[SettingsTable] = []
     for argument in take(user.arguments, "-c", "--config")[0]:
         key, _, text = argument.partition("=")
         try:

@@ -19,8 +19,8 @@ from meshinfer.cli.coding_setup.places import (
     Conflict,
     Invocation,
     Served,
+    SettingsTable,
     Start,
-    Table,
     merged,
     parse_json,
     read_markdown,
@@ -51,7 +51,7 @@ def start(served: Served, user: Invocation | None = None) -> Start:
         "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key, **OPENCODE_TIMEOUTS},
         "models": {served.model: {"id": served.model, "limit": limit, **(images if served.takes_images else {})}},
     }
-    ours: Table = {
+    ours: SettingsTable = {
         "model": model,
         "small_model": model,
         "provider": {"meshinfer": provider},
@@ -83,7 +83,7 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
         yield from (Conflict(name, str(path), can_override=False) for name in _others(served, read_table(path)))
 
 
-def _others(served: Served, settings: Table) -> Iterator[str]:
+def _others(served: Served, settings: SettingsTable) -> Iterator[str]:
     """The keys that name another provider or model, or that publish conversations."""
     model, address = f"meshinfer/{served.model}", f"{served.address}/v1"
     yield from (name for name in ("model", "small_model") if settings.get(name, model) != model)
@@ -101,18 +101,18 @@ def _others(served: Served, settings: Table) -> Iterator[str]:
         yield "share"
 
 
-def _entries(settings: Table, kind: str) -> Table:
+def _entries(settings: SettingsTable, kind: str) -> SettingsTable:
     return merged(table(settings, f"{kind}s"), table(settings, kind))
 
 
-def _inline(user: Invocation) -> Table:
+def _inline(user: Invocation) -> SettingsTable:
     try:
         return parse_json(user.environment.get(_INLINE) or "{}")
     except ValueError as error:
         raise BadInput(f"{_INLINE} is invalid: {error}", do="correct or unset it") from error
 
 
-def _layers(user: Invocation) -> Iterator[tuple[str, Table]]:
+def _layers(user: Invocation) -> Iterator[tuple[str, SettingsTable]]:
     """The user's settings with their places, by rising precedence."""
     chosen = take(user.arguments, "--dir")[0] or ([] if "run" in user.arguments else user.arguments)
     project = next((user.directory / each for each in chosen if os.path.isdir(user.directory / each)), user.directory)  # noqa: PTH112 - a prompt is too long for `Path.is_dir`
@@ -133,7 +133,7 @@ def _layers(user: Invocation) -> Iterator[tuple[str, Table]]:
     yield _INLINE, _inline(user)
 
 
-def _file(path: Path) -> tuple[str, Table]:
+def _file(path: Path) -> tuple[str, SettingsTable]:
     settings = read_table(path)
     for kind in ("command", "commands"):
         for entry in map(table, table(settings, kind).values()):
@@ -146,7 +146,7 @@ def _file(path: Path) -> tuple[str, Table]:
     return str(path), settings
 
 
-def _markdown_files(directory: Path) -> Iterator[tuple[str, Table]]:
+def _markdown_files(directory: Path) -> Iterator[tuple[str, SettingsTable]]:
     for kind in _KINDS:
         for folder in (directory / kind, directory / f"{kind}s"):
             for path in sorted(folder.glob("**/*.md")):

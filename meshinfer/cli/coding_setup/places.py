@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from meshinfer.base.errors import BadInput
 from meshinfer.system.programs import read_preferences
 
-Table = dict[str, Any]
+SettingsTable = dict[str, Any]
 
 ARGUMENTS = "the arguments"
 """The place of a conflict in the command line."""
@@ -126,7 +126,7 @@ def read_text(path: Path) -> str:
         return ""
 
 
-def parse_json(text: str) -> Table:
+def parse_json(text: str) -> SettingsTable:
     """An object in JSON, which may have comments and trailing commas. Raises `ValueError`."""
     text = re.sub(rf"{_STRING}|//[^\n]*|/\*.*?\*/", lambda found: found[1] or " ", text, flags=re.DOTALL)
     text = re.sub(rf"{_STRING}|,(?=\s*[}}\]])", lambda found: found[1] or "", text)
@@ -135,7 +135,7 @@ def parse_json(text: str) -> Table:
     return json.loads(text)
 
 
-def read_table(path: Path) -> Table:
+def read_table(path: Path) -> SettingsTable:
     """A file of settings, by its suffix. Empty if it is invalid, which the coding agent reports itself."""
     try:
         if path.suffix == ".plist":
@@ -153,7 +153,7 @@ def read_markdown(path: Path) -> tuple[dict[str, str], str]:
     return {name: value.strip().strip("\"'") for name, value in fields}, text.strip()
 
 
-def table(value: Any, *keys: str) -> Table:
+def table(value: Any, *keys: str) -> SettingsTable:
     """The table at these keys. Empty if something else is there."""
     if not isinstance(value, dict):
         return {}
@@ -161,9 +161,9 @@ def table(value: Any, *keys: str) -> Table:
     return table(found.get(keys[0]), *keys[1:]) if keys else found
 
 
-def merged(*layers: Mapping[str, Any]) -> Table:
+def merged(*layers: Mapping[str, Any]) -> SettingsTable:
     """Later layers win, and tables are merged."""
-    result: Table = {}
+    result: SettingsTable = {}
     for layer in layers:
         for name, value in layer.items():
             result[name] = merged(table(result, name), table(value)) if isinstance(value, dict) else value
