@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 _START = "x-anthropic-billing-header:"
-_FIELDS = r"(?:[ \t]*[\w.-]+=[^;\s]*;?)+"
+_FIELDS = r"(?:[ \t]*[a-z][\w.-]*=[^;\s]*;?)+"
 _LINE = re.compile(
     rf"(?:^[ \t]*{_START}(?:{_FIELDS}|.*)|{_START}(?= cc_version=){_FIELDS})[ \t]*[\r\n]*", flags=re.MULTILINE
 )

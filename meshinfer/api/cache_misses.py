@@ -1,4 +1,4 @@
-"""Explains why a prompt that nearly matches a recent one misses the prefix cache. Pure.
+"""Compares a prompt with recent ones, to avoid a miss of the prefix cache or to explain it. Pure.
 
 Prompts are compared as tokens, because that is what the cache does. Digests of the two requests then name the cause, so an
 explanation quotes nothing. A new conversation that only shares the system prompt is no near match: its rest does not recur.
@@ -11,15 +11,15 @@ import threading
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.dialect import GenerationInput, Tools
 from meshinfer.base.ids import digest_hex
 
 LEAST_LOST_TOKENS = 128
 """Smaller misses are not reported."""
 _NEAR_SHARE = 0.6
-"""A near match has this share of the earlier prompt, in any place."""
+"""In a near match, this share of the shorter prompt recurs in the other, in any place."""
 _MOST_PROMPTS = 16
 """One of 100,000 tokens takes 400 KB."""
 _SAMPLES, _SAMPLE_TOKENS, _TOKEN_BYTES = 32, 16, 4
@@ -41,6 +41,7 @@ class _Prompt:
     """The model and the client key."""
     tokens: bytes
     tools: str
+    definitions: Tools | None = field(compare=False)
     arguments: str
     messages: tuple[str, ...]
     dropped_messages: int
@@ -69,6 +70,18 @@ class RecentPrompts:
         self._prompts: list[_Prompt] = []
         self._lock = threading.Lock()
 
+    def withdrawn_tools(self, ask: GenerationInput, salt: str) -> Tools | None:
+        """The tools of the prompt that `ask` continues, none of which may be called. Call this in a thread.
+
+        Codex asks for its summary with the whole history and no tools. They stand in the first tokens of the cached prefix.
+        """
+        owner, messages = (ask.model_id, salt), tuple(map(digest_of, ask.messages))
+        with self._lock:
+            prompts = [each for each in self._prompts if each.owner == owner]
+        continued = (each for each in reversed(prompts) if each.messages == messages[: len(each.messages)])
+        tools = next((each.definitions for each in continued if each.definitions), None)
+        return tools and Tools(tools.definitions, allowed=())
+
     def explain(
         self, ask: GenerationInput, token_ids: Sequence[int], dropped_messages: int, salt: str, *, stores: bool = True
     ) -> str:
@@ -80,7 +93,7 @@ class RecentPrompts:
             return ""
         tools, arguments = digest_of(ask.tools and ask.tools.definitions), digest_of(dict(ask.template_arguments))
         tokens, messages = array("I", token_ids).tobytes(), tuple(map(digest_of, ask.messages))
-        new = _Prompt((ask.model_id, salt), tokens, tools, arguments, messages, dropped_messages)
+        new = _Prompt((ask.model_id, salt), tokens, tools, ask.tools, arguments, messages, dropped_messages)
         with self._lock:
             earlier = [(each, each.common_tokens(new)) for each in self._prompts if each.owner == new.owner]
             if stores:
@@ -89,8 +102,9 @@ class RecentPrompts:
         cached = max((common for _, common in earlier), default=0)
         needed, explanation = cached + LEAST_LOST_TOKENS, ""
         for each, common in earlier:  # the latest wins a tie
-            recurring = each.recurring_tokens(new, common) if each.length >= needed else 0
-            if recurring >= max(needed, _NEAR_SHARE * each.length):
+            short, long = (each, new) if each.length <= new.length else (new, each)
+            recurring = short.recurring_tokens(long, common) if short.length >= needed else 0
+            if recurring >= max(needed, _NEAR_SHARE * short.length):
                 needed, causes = recurring, ", ".join(_causes(each, new, ask))
                 explanation = f"prefix cache miss after {cached} of {new.length} tokens: {causes}"
         return explanation

@@ -1,7 +1,7 @@
 """Remembers when conversations began, for chat templates that print the date.
 
-The date stands in the first tokens, so midnight would invalidate a conversation's whole prefix. A conversation is known by a
-digest of its messages up to the first response. The file lies beside the prefix cache, which also outlives the agent.
+The date stands in the first tokens, so midnight would invalidate a conversation's whole prefix. Each request leaves a digest
+of its messages up to the last response, which the next turn finds among its own prefixes. The file lies beside the prefix cache, which also outlives the agent.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +25,18 @@ log = logging.getLogger(__name__)
 IDLE_TIME = timedelta(days=7)
 """A conversation that has rested for longer gets today's date. Its prefix has probably been evicted."""
 _MOST_ENTRIES = 512
-_RENEWAL_TIME = timedelta(hours=1)
 
 _Entries = dict[str, tuple[datetime, datetime]]
-"""The start and the latest use by digest, least recently used first."""
+"""The conversation's start and the request's time by digest, oldest first."""
+
+
+def _keys(messages: Sequence[Mapping[str, Any]], salt: str) -> list[str]:
+    """Digests of the prefixes that end before the first response, and after each response."""
+    ends = [index + 1 for index, each in enumerate(messages) if each.get("role") == "assistant"]
+    keys = [salt]
+    for start, end in pairwise((0, ends[0] - 1 if ends else len(messages), *ends)):
+        keys.append(digest_of((keys[-1], messages[start:end])))
+    return keys[1:]
 
 
 class ConversationDates:
@@ -41,16 +50,15 @@ class ConversationDates:
     def start_of(self, messages: Sequence[Mapping[str, Any]], salt: str, *, stores: bool = True) -> datetime:
         """The time that the template gets. `salt` keeps client keys apart."""
         now = self._clock()
-        first = next((index for index, each in enumerate(messages) if each.get("role") == "assistant"), len(messages))
-        # Many conversations begin alike, so only the second turn relies on the opening alone.
-        key, opening = (digest_of((salt, messages[:end])) for end in (first + 1, first))
+        # Not the request's own key: new conversations share that if they begin with a greeting or with examples.
+        *earlier, key = _keys(messages, salt)
         with self._lock:
             entries = self._loaded()
-            known = (entries.get(key) or entries.get(opening)) if first < len(messages) else None
-            start = known[0] if known and now - known[1] < IDLE_TIME else now
-            earlier = entries.get(key)
-            if stores and not (earlier and earlier[0] == start and now - earlier[1] < _RENEWAL_TIME):
-                entries.pop(key, None)
+            known = [each for each in earlier if each in entries and now - entries[each][1] < IDLE_TIME]
+            start = entries[known[-1]][0] if known else now
+            if stores:
+                for each in (key, *known[2:-1]):  # the first ones serve a rewritten history, the last one a retry
+                    entries.pop(each, None)
                 entries[key] = start, now
                 self._save(entries, now)
         return start

@@ -254,6 +254,9 @@ class Generation:
         model = await self._library.get(directory)
         own = self.own_settings.over(await trio.to_thread.run_sync(stored_settings, directory, abandon_on_cancel=True))
         ask = self.ask = with_defaults(ask, own, self.given, model.usual_sampling)
+        if ask.tools is None and any(message.get("tool_calls") for message in sent):
+            withdrawn = partial(self.recent_prompts.withdrawn_tools, replace(ask, messages=sent), self.client_key_id)
+            ask = self.ask = replace(ask, tools=await trio.to_thread.run_sync(withdrawn, abandon_on_cancel=True))
         seed = self._random_bits(63) if ask.seed is None else ask.seed
         usable = await self._backend.usable_context(ask.model_id)
         # Without `num_ctx`, the context follows the conversation.

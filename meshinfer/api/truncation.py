@@ -30,9 +30,14 @@ MAX_ANSWER_ROOM_TOKENS = 4096
 _SYSTEM_ROLES = ("system", "developer")
 _MESSAGE_BYTES = 16
 """Stands for the four or five tokens that a template writes around a message."""
+_WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 _KEPT_REMARKS = 4
 _REMARK_BYTES = 2000
-"""A user's corrections during a run stay with the task: this many, of this size. More would displace the latest results."""
+"""A user's corrections during a run stay with the task: this many, of this size, and one longer one. More would displace the
+latest results."""
+_REPLY_BYTES = 100
+_KEPT_REPLIES = 3
+"""A message of this size between two runs may be a mere "yes", so the task before it stays: this many times in a row."""
 
 
 def prompt_budget(usable_tokens: int, window_tokens: int, max_new_tokens: int | None) -> int:
@@ -107,8 +112,10 @@ def _plan(messages: Messages) -> tuple[list[int], list[int]]:
     users = [index for index, message in enumerate(messages) if message["role"] == "user"]
     last_user = users[-1] if users else -1
     task = _task(messages)
-    start = task[-1] if task else last_user
-    kept = [*_remarks(messages, [index for index in users if index > start]), *task] if task else []
+    start = task[0] if task else last_user
+    kept = (
+        [*_remarks(messages, [index for index in users if index > start and index not in task]), *task] if task else []
+    )
     staying = {last_user, *kept}
     others = [at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES and at not in staying]
     spans = Counter[int]()  # +1 where a call and its result begin to enclose messages, -1 where they end
@@ -126,34 +133,46 @@ def _plan(messages: Messages) -> tuple[list[int], list[int]]:
 def _task(messages: Messages) -> list[int]:
     """The indices of the user messages that began the latest turn. In a chat, that is only the last one.
 
-    No turn begins while the model waits for a tool or has yet to respond to its result, nor with a mere image.
+    No turn begins while the model waits for a tool or has yet to respond to its result, nor with a mere image,
+    nor with an image after a run.
     """
     task: list[int] = []
+    earlier: list[list[int]] = []  # the tasks of the runs just before
     is_running = has_run = has_responded = False
     for index, message in enumerate(messages):
         if message["role"] in ("assistant", "tool"):
             is_running = message["role"] == "tool" or bool(message.get("tool_calls"))
             has_run, has_responded = has_run or is_running, True
-        elif message["role"] == "user" and not (task and is_running) and _has_text(message):
+        elif message["role"] == "user" and not (task and is_running) and _text_of(message):
+            if has_run and not isinstance(message["content"], str):
+                continue
             if has_responded:
+                earlier = [*earlier[1 - _KEPT_REPLIES :], task] if has_run else []
                 task, has_run, has_responded = [], False, False
             task.append(index)
-    return task if has_run else task[-1:]
+    if not has_run:
+        return task[-1:]
+    latest = task
+    while earlier and all(len(str(messages[index]["content"])) <= _REPLY_BYTES for index in latest):
+        latest = earlier.pop()
+        task = latest + task
+    return task
 
 
 def _remarks(messages: Messages, users: Sequence[int]) -> list[int]:
-    """The latest of the messages at `users` that a person may have written. Clients repeat theirs, or attach images."""
-    texts = {index: text for index in users if isinstance(text := messages[index]["content"], str)}
-    counts = Counter(texts.values())
-    short = [index for index, text in texts.items() if counts[text] == 1 and len(text.encode()) <= _REMARK_BYTES]
-    return short[-_KEPT_REMARKS:]
+    """The latest of the messages at `users` that a person may have written. Clients repeat theirs, or number them."""
+    texts = {index: text for index in users if (text := _text_of(messages[index]))}
+    forms = {index: text[:_REMARK_BYTES].translate(_WITHOUT_DIGITS) for index, text in texts.items()}
+    counts = Counter(forms.values())
+    single = [index for index, form in forms.items() if counts[form] == 1]
+    long = [index for index in single if len(texts[index]) > _REMARK_BYTES]
+    return sorted([*[index for index in single if index not in long][-_KEPT_REMARKS:], *long[-1:]])
 
 
-def _has_text(message: Mapping[str, Any]) -> bool:
+def _text_of(message: Mapping[str, Any]) -> str:
     content = message["content"]
-    return isinstance(content, str) or any(
-        isinstance(part, str) or (isinstance(part, Mapping) and "text" in part) for part in content
-    )
+    parts = (part.get("text") if isinstance(part, Mapping) else part for part in content)
+    return content if isinstance(content, str) else "".join(part for part in parts if isinstance(part, str))
 
 
 def _size_bytes(message: Mapping[str, Any]) -> int:

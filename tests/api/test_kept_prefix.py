@@ -68,6 +68,17 @@ async def test_forbidding_calls_changes_only_the_grammar(tmp_path: Path, path: s
     assert not free.grammar
 
 
+async def test_a_summary_without_tools_keeps_them_in_the_prompt(tmp_path: Path):
+    call = {"type": "function_call", "call_id": "a", "name": "read", "arguments": "{}"}
+    history = [*TURNS, call, {"type": "function_call_output", "call_id": "a", "output": "ok"}]
+    async with running(tmp_path, context_tokens=4096) as server:
+        await post(server, "/v1/responses", input=history, tools=[{"type": "function", "name": "read"}])
+        assert await post(server, "/v1/responses", input=[*history, *TURNS[2:]], tools=[]) == ""
+    turn, summary = server.backend.requests
+    assert turn.prompt_ids == summary.prompt_ids[: len(turn.prompt_ids)]
+    assert summary.grammar
+
+
 async def test_a_forbidden_call_that_escapes_the_grammar_reaches_no_client(tmp_path: Path):
     async with running(
         tmp_path, backend=FakeBackend(tmp_path, script=Script(answer=CALL)), context_tokens=4096
@@ -103,12 +114,24 @@ def test_a_date_ends_with_the_cache_and_stays_with_its_client(tmp_path: Path):
     dates = ConversationDates(tmp_path / "dates.json", lambda: times[-1])
     dates.start_of(TURNS, "private", stores=False)
     assert not any(tmp_path.iterdir())
-    for _ in range(3):
-        assert dates.start_of(TURNS, "") == times[0]
+    messages = TURNS[:2]
+    for _ in range(6):
+        assert dates.start_of(messages, "") == times[0]
+        messages = [*messages, *TURNS[2:]]
         times.append(times[-1] + IDLE_TIME - timedelta(days=1))
-    assert dates.start_of(TURNS, "other key") == times[-1]
+    assert dates.start_of(messages, "other key") == times[-1]
     times.append(times[-1] + IDLE_TIME)
-    assert dates.start_of(TURNS, "") == times[-1]
+    assert dates.start_of(messages, "") == times[-1]
+
+
+def test_a_shared_greeting_shares_no_date():
+    times = [datetime(2026, 1, 1, tzinfo=UTC)]
+    dates = ConversationDates(None, lambda: times[-1])
+    for day in range(3):
+        opening = [says("assistant", "How can I help?"), says("user", secret(day))]
+        assert dates.start_of(opening, "") == times[-1]
+        times.append(times[-1] + timedelta(days=1))
+        assert dates.start_of([*opening, *TURNS[2:]], "") == times[-2]
 
 
 def changed(index: int, content: str) -> list[dict[str, str]]:
@@ -122,6 +145,7 @@ def changed(index: int, content: str) -> list[dict[str, str]]:
         ({"messages": changed(0, f"12:01 {secret(0)}")}, "message 1 (system) changed"),
         ({"messages": changed(2, secret(9))}, "message 3 (assistant) changed"),
         ({"messages": [*TURNS, says("assistant", secret(4)), says("user", secret(5))]}, ""),
+        ({"messages": [says("system", "Cleared."), TURNS[1]]}, "message 1 (system) changed"),
         ({"messages": changed(3, secret(9))}, ""),
         ({"messages": [TURNS[0], says("user", secret(9))]}, ""),
         ({}, ""),

@@ -116,6 +116,20 @@ def test_a_correction_stays_with_the_task():
     assert kept([task, *step(0), correction, *run], 300)[:2] == [task, correction]
 
 
+def test_the_task_outlasts_a_confirmation_and_a_captioned_image():
+    task, run = said("user", "the task " * 20), [message for number in range(50) for message in step(number)]
+    image = {"role": "user", "content": [{"type": "text", "text": "See"}, {"type": "image", "index": 0, "tokens": 1}]}
+    for rest in ([said("user", "yes"), *run], [image]):
+        assert kept([task, *run, said("assistant", "Shall I go on?"), *rest], 300)[0] == task
+
+
+@pytest.mark.parametrize("words", [1, 300])
+def test_a_task_that_interrupts_a_run_stays(words: int):
+    task = said("user", "new task " * words)
+    run = [message for number in range(1, 80) for message in (*step(number), said("user", f"Picture {number}"))]
+    assert task in kept([said("user", "old task"), *step(0), task, *run], 1000)
+
+
 def test_a_mere_image_is_no_task():
     image = {"role": "user", "content": [{"type": "image", "index": 0, "tokens": 1}]}
     task = said("user", "the task")

@@ -14,6 +14,7 @@ import meshinfer
 
 MAY_READ_IT = {
     "api/app.py": "creation time of models, a field of the OpenAI API",
+    "api/conversation_dates.py": "chat templates that contain the date",
     "api/sign_in.py": "end of a browser's session, which a suspended machine must not delay",
     "api/admin/events.py": "times that the page shows",
     "api/inference.py": "creation time of responses, a field of the OpenAI API",

@@ -107,7 +107,7 @@ def _prose_rules(form: CallFormat) -> list[str]:
     if form.start.count("<") > 1:  # MiniMax M3's would span several lexemes
         markers.append(form.start[form.start.rindex("<") :])
     firsts = "".join(sorted({rf"\x{{{ord(marker[0]):x}}}" for marker in markers}))
-    calls = " | ".join(json.dumps(marker, ensure_ascii=False) for marker in markers)
+    calls = " | ".join(json.dumps(marker.removesuffix(">"), ensure_ascii=False) for marker in markers)
     return [
         "prose: PROSE_START? PROSE_PIECE*",
         f"PROSE_START: /[^{firsts}]+/",

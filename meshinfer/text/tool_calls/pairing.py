@@ -9,7 +9,7 @@ from typing import Any
 
 
 @dataclass(slots=True)
-class Call:
+class PairedCall:
     """A tool call in a conversation."""
 
     index: int
@@ -24,15 +24,15 @@ class _OpenCalls:
     """Calls without a result. Clients reuse ids, so the latest response comes first, and within it the first call."""
 
     def __init__(self) -> None:
-        self._by_key: dict[str, list[tuple[int, deque[Call]]]] = {}
+        self._by_key: dict[str, list[tuple[int, deque[PairedCall]]]] = {}
 
-    def add(self, key: str, response: int, call: Call) -> None:
+    def add(self, key: str, response: int, call: PairedCall) -> None:
         responses = self._by_key.setdefault(key, [])
         if not responses or responses[-1][0] != response:
             responses.append((response, deque()))
         responses[-1][1].append(call)
 
-    def take(self, key: str) -> Call | None:
+    def take(self, key: str) -> PairedCall | None:
         responses = self._by_key.get(key, [])
         while responses:
             if not responses[-1][1]:
@@ -42,10 +42,10 @@ class _OpenCalls:
         return None
 
 
-def paired_calls(messages: Sequence[Mapping[str, Any]]) -> list[Call]:
+def paired_calls(messages: Sequence[Mapping[str, Any]]) -> list[PairedCall]:
     """All calls with their results, which are found by id, or else by name, or else by order."""
-    calls: list[Call] = []
-    waiting, latest, early = _OpenCalls(), dict[str, Call](), dict[str, int]()
+    calls: list[PairedCall] = []
+    waiting, latest, early = _OpenCalls(), dict[str, PairedCall](), dict[str, int]()
     response = 0  # a run of assistant messages, by the index of its first
     for index, message in enumerate(messages):
         if message.get("role") == "tool":
@@ -63,7 +63,7 @@ def paired_calls(messages: Sequence[Mapping[str, Any]]) -> list[Call]:
             if not (calls and all(each.get("role") == "assistant" for each in messages[calls[-1].index : index])):
                 response = index
             for each in given:
-                calls.append(call := Call(index, str(each.get("id") or ""), call_name(each)))
+                calls.append(call := PairedCall(index, str(each.get("id") or ""), call_name(each)))
                 latest[call.given_id] = call
                 ids = [f"id {call.given_id}"] if call.given_id else [f"no id {response} {at}" for at in ("", call.name)]
                 for key in (*ids, f"name {call.name}", f"any {response}"):

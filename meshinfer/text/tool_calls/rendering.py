@@ -35,7 +35,7 @@ from meshinfer.text.chat_template import Template
 from meshinfer.text.conversation import Message, render_adapted, with_json_arguments, with_text_as_reasoning
 from meshinfer.text.tool_calls.definitions import adapted_tool
 from meshinfer.text.tool_calls.formats import CallFormat
-from meshinfer.text.tool_calls.pairing import Call, call_name, paired_calls
+from meshinfer.text.tool_calls.pairing import PairedCall, call_name, paired_calls
 
 _Arrange = Callable[[list[Message]], list[Message]]
 
@@ -379,7 +379,7 @@ def link_calls(messages: Sequence[Message]) -> list[Message]:
     owners = {result: call for call in calls for result in call.results}
     ids = map(_new_id, count(1))
 
-    def moved(call: Call) -> list[int]:
+    def moved(call: PairedCall) -> list[int]:
         return [result for result in call.results if responses[result] == responses[call.results[0]]]
 
     moving = {result for call in calls for result in moved(call)}

@@ -142,6 +142,12 @@ def test_tools_in_the_input_make_the_same_request():
     assert _names(_adapt(item, QUESTION, tools=[SEARCH])[0]) == ["weather", "goals__add"]
 
 
+def test_an_unknown_effort_and_a_namespaces_description_are_not_lost():
+    ask = _adapt(QUESTION, tools=[{**GOALS, "description": "KEEP"}], reasoning={"effort": "disabled"})[0]
+    assert "reasoning.effort" in ask.warnings[0]
+    assert str(ask.tools).count("KEEP") == 1
+
+
 def test_updates_change_tools_effort_and_format():
     def after(*updates: dict[str, Any]) -> GenerationInput:
         items = [{"type": "configuration_update", **update} for update in updates]

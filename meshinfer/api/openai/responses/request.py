@@ -85,7 +85,8 @@ _Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 
 
 class _Reasoning(Tolerant):
-    effort: _Effort | None = None
+    effort: str | None = None
+    """Codex passes on any word of its settings."""
     summary: str | None = None
     generate_summary: str | None = None
     """The old name of `summary`."""
@@ -174,12 +175,14 @@ class ResponsesApi(Endpoints):
         if not messages:
             raise BadParameter("input", "'input' has no message", do="add one")
         parsed = _updated(parsed, items, warnings)
+        if (effort := parsed.reasoning.effort) not in (None, *get_args(_Effort)):
+            warnings.append(left_out("reasoning.effort", "no model has this setting"))
         compacts = items[-1].get("type") == "compaction_trigger"
         choice = "none" if compacts else parsed.tool_choice
         asked = GenerationInput(
             model_id=model_id_of(parsed.model),
             messages=messages,
-            template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
+            template_arguments=reasoning_arguments(None, effort if effort in get_args(_Effort) else None),
             max_new_tokens=1 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, choice, parallel=parsed.parallel_tool_calls),
@@ -248,7 +251,7 @@ def _updated(body: ResponsesBody, items: Sequence[Item], warnings: list[str]) ->
         update = validated(_Update, without_nulls(item), path)
         if (effort := update.reasoning.get("effort")) in get_args(_Effort):
             body = body.model_copy(update={"reasoning": body.reasoning.model_copy(update={"effort": effort})})
-        elif effort is not None:  # Codex passes on any word of its settings
+        elif effort is not None:
             warnings.append(left_out(f"{path}.reasoning.effort", "no model has this setting"))
         if update.text.format is not None:
             body = body.model_copy(update={"text": update.text})

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from meshinfer.api.dialect import Tools
@@ -174,7 +174,8 @@ def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
     kind = tool.get("type")
     if kind == "namespace" and namespace is None and isinstance(tool.get("tools"), list):
         for index, inner in enumerate(tool["tools"]):
-            yield from _offered(inner, f"{path}.tools.{index}", str(tool.get("name")))
+            for offered in _offered(inner, f"{path}.tools.{index}", str(tool.get("name"))):
+                yield offered if index else _introduced(offered, tool.get("description"))
         return
     if isinstance(kind, str) and kind in _BUILT_IN:
         function = validated(FunctionDefinition, {**_BUILT_IN[kind], **without_nulls(tool), "name": kind}, path)
@@ -192,6 +193,14 @@ def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
     if kind == "custom":
         changed |= {"parameters": _INPUT, "description": _with_grammar(given.description or "", tool.get("format"))}
     yield Offered(given.name, namespace, kind == "custom", given.model_copy(update=changed))
+
+
+def _introduced(first: Offered, about_namespace: Any) -> Offered:
+    """The first tool of a namespace carries its description, for which chat templates have no place."""
+    if not about_namespace:
+        return first
+    text = f"{first.function.description or ''}\n\nAbout all {first.namespace} tools: {about_namespace}".lstrip()
+    return replace(first, function=first.function.model_copy(update={"description": text}))
 
 
 def _with_grammar(description: str, text_format: Any) -> str:
@@ -214,7 +223,9 @@ def callable_tools(offered: Mapping[str, Offered], choice: Any, *, parallel: boo
 
 
 def _chosen_name(tool: Any) -> str:
-    return shown_name(str(tool.get("name")), tool.get("namespace")) if isinstance(tool, Mapping) else ""
+    if not isinstance(tool, Mapping):
+        return ""
+    return shown_name(str(tool.get("name") or tool.get("type")), tool.get("namespace"))
 
 
 def call_item(call: ToolCall, offered: Mapping[str, Offered]) -> dict[str, Any]:
