@@ -71,10 +71,12 @@ class RecentPrompts:
         self._lock = threading.Lock()
 
     def withdrawn_tools(self, ask: GenerationInput, salt: str) -> Tools | None:
-        """The tools of the prompt that `ask` continues, none of which may be called. Call this in a thread.
+        """If `ask` has calls but no tools: those of the prompt that it continues, forbidden. Call this in a thread.
 
         Codex asks for its summary with the whole history and no tools. They stand in the first tokens of the cached prefix.
         """
+        if ask.tools or not any(message.get("tool_calls") for message in ask.messages):
+            return None
         owner, messages = (ask.model_id, salt), tuple(map(digest_of, ask.messages))
         with self._lock:
             prompts = [each for each in self._prompts if each.owner == owner]

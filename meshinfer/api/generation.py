@@ -12,7 +12,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -28,7 +28,7 @@ from meshinfer.api.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
 from meshinfer.api.call_stream import until_broken_call
 from meshinfer.api.client_keys import require_share
 from meshinfer.api.conversation_dates import ConversationDates
-from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
+from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Tools, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
@@ -254,9 +254,6 @@ class Generation:
         model = await self._library.get(directory)
         own = self.own_settings.over(await trio.to_thread.run_sync(stored_settings, directory, abandon_on_cancel=True))
         ask = self.ask = with_defaults(ask, own, self.given, model.usual_sampling)
-        if ask.tools is None and any(message.get("tool_calls") for message in sent):
-            withdrawn = partial(self.recent_prompts.withdrawn_tools, replace(ask, messages=sent), self.client_key_id)
-            ask = self.ask = replace(ask, tools=await trio.to_thread.run_sync(withdrawn, abandon_on_cancel=True))
         seed = self._random_bits(63) if ask.seed is None else ask.seed
         usable = await self._backend.usable_context(ask.model_id)
         # Without `num_ctx`, the context follows the conversation.
@@ -266,10 +263,24 @@ class Generation:
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
         salt = self.client_key_id if self.stores_cache else None
         dated = await self._with_date(ask, sent) if model.prints_date and ask.messages else ask
-        tokenise = partial(tokenised_prompts, dated, model, card.vocab_size, seed, most_tokens, budget, images, salt)
+
+        def tokenise() -> tuple[Tools | None, tuple[Prompt, ...]]:
+            rest = model, card.vocab_size, seed, most_tokens, budget, images, salt
+            if tools := self.recent_prompts.withdrawn_tools(replace(ask, messages=sent), self.client_key_id):
+                with suppress(
+                    PromptTooLong
+                ):  # the client has not counted them, so they must leave room for the response
+                    (prompt,) = tokenised_prompts(replace(dated, tools=tools), *rest)
+                    if not prompt.dropped_messages and len(prompt.token_ids) <= prompt_budget(
+                        usable, usable, ask.max_new_tokens
+                    ):
+                        return tools, (prompt,)
+            return ask.tools, tokenised_prompts(dated, *rest)
+
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
-            prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
+            tools, prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
+            ask = self.ask = replace(ask, tools=tools)
             self._prompt_tokens = sum(len(prompt.token_ids) for prompt in prompts)
         except PromptTooLong as error:
             if not ask.only_counted:

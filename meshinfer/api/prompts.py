@@ -13,7 +13,7 @@ from meshinfer.api.images.parts import ImageSource, with_parts
 from meshinfer.api.structured_output import grammar_for
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import KEEPS_REASONING, TextSide
 from meshinfer.wire.images import IMAGE_MARK, Image, ImageLayout, PromptImage, place_image
 from meshinfer.wire.records import PromptOutline
 
@@ -83,7 +83,7 @@ def tokenised_prompts(
         return model.render_chat(
             messages,
             tools=ask.tools.definitions if ask.tools else None,
-            template_arguments=ask.template_arguments,
+            template_arguments={**KEEPS_REASONING, **ask.template_arguments} if ask.tools else ask.template_arguments,
             most_tokens=most_tokens,
             continue_last=ask.continues_last,
             cache_salt=cache_salt,

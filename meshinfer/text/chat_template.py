@@ -138,7 +138,9 @@ class ChatTemplate:
         environment.globals.update(helpers)
         try:
             self._template = environment.from_string(
-                _EarlyBreaks().visit(_OwnLists().visit(environment.parse(source))).set_environment(environment)
+                _EarlyBreaks()
+                .visit(_OwnLists().visit(environment.parse(_with_preserve_thinking(source))))
+                .set_environment(environment)
             )
         except jinja2.TemplateSyntaxError as error:
             raise CorruptModel(
@@ -415,6 +417,14 @@ def _dict(*sources: Any, **items: Any) -> dict[str, Any]:
 
 def _raise(message: str) -> None:
     raise jinja2.TemplateError(message)
+
+
+def _with_preserve_thinking(source: str) -> str:
+    """Give the templates of Qwen3 and Qwen3.5 the switch that Qwen3.6 has added in this place. It is off by default."""
+    after_question = "loop.index0 > ns.last_query_index"
+    if "preserve" in source:
+        return source
+    return source.replace(after_question, f"(preserve_thinking is true or {after_question})")
 
 
 def _strftime_now(clock: Callable[[], datetime], form: str) -> str:

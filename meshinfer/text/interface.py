@@ -26,6 +26,13 @@ MAX_BIASED_TOKENS = 1024
 TEMPLATE_TIME = "meshinfer_time"
 """An argument of every chat template: the local time that it prints instead of the current one, in ISO format."""
 
+KEEPS_REASONING: Mapping[str, bool] = {
+    **dict.fromkeys(("preserve_thinking", "preserved_thinking", "keep_past_thinking"), True),
+    **dict.fromkeys(("clear_thinking", "truncate_history_thinking"), False),
+}
+"""The switches with which chat templates keep the reasoning of earlier turns. Otherwise a user's message rewrites the whole
+run of tool calls before it, which then misses the prefix cache."""
+
 EncodedInput = tuple[tuple[int, ...], int, int]
 """The fields of `wire.embeddings.EmbedderInput`, and the number of tokens before truncation."""
 

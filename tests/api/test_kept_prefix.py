@@ -74,7 +74,10 @@ async def test_a_summary_without_tools_keeps_them_in_the_prompt(tmp_path: Path):
     async with running(tmp_path, context_tokens=4096) as server:
         await post(server, "/v1/responses", input=history, tools=[{"type": "function", "name": "read"}])
         assert await post(server, "/v1/responses", input=[*history, *TURNS[2:]], tools=[]) == ""
-    turn, summary = server.backend.requests
+        filler = says("user", "q" * (4096 - 100 - len(server.backend.requests[1].prompt_ids)))
+        await post(server, "/v1/responses", input=[*history, *TURNS[2:], filler], tools=[])
+    turn, summary, crowded = server.backend.requests
+    assert not crowded.grammar, "the tools would leave no room"
     assert turn.prompt_ids == summary.prompt_ids[: len(turn.prompt_ids)]
     assert summary.grammar
 

@@ -107,7 +107,10 @@ def scripted(agent: str, project: Path, template: str = "Qwen3.5-4B") -> Scripte
     "agent", [name if name == "claude" else pytest.param(name, marks=pytest.mark.slow) for name in CODING_AGENTS]
 )
 async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix_cache(agent: str, project: Path):
-    model, tools = scripted(agent, project, "Qwen3-Coder"), Tools(agent, project)
+    # With less, Codex's summary has no room beside the tools.
+    context, lines = (65536, 200) if agent == "codex" else (CONTEXTS[agent], 700)
+    model = ScriptedModel(project.with_name("model"), "Qwen3.5-4B", context, is_hybrid=True)
+    tools = Tools(agent, project)
     mode, variables = usual_settings(agent, project)
     (project / "report.txt").write_text(f"{OLD}\n", encoding="utf-8")
     steps = [
@@ -136,7 +139,7 @@ async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix
         elif FINDING not in prompt:  # Claude Code runs a sub-agent in the background
             calls = [tools.run("sleep 1")]
         else:  # fill the context
-            calls = [tools.run(f"seq {len(kinds)}000 {len(kinds)}699")]
+            calls = [tools.run(f"seq {len(kinds)}000 {len(kinds)}{lines - 1}")]
         kinds.append(kind)
         return model.completion(text, *calls)
 
@@ -155,8 +158,8 @@ async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix
     if agent == "claude":
         assert re.findall(r'"tool_name":"(\w+)', (project.parent / "asked").read_text())[:2] == ["Edit", "Bash"]
     for conversation in (("main", "summary"), ("sub-agent",)):
-        # For a summary, Codex and opencode rewrite the history: they leave out the tools.
-        own = [turn for kind, turn in turns if kind in conversation and "<tools>" in turn.prompt]
+        # opencode rewrites the history for its summary.
+        own = [turn for kind, turn in turns if kind in conversation and (kind, agent) != ("summary", "opencode")]
         assert (
             max(len(before.request.prompt_ids) - turn.cached_tokens for before, turn in pairwise(own)) <= BLOCK_TOKENS
         )

@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.dialect import GenerationInput, Tools
+from meshinfer.api.prompts import tokenised_prompts
 from meshinfer.api.request_fields import reasoning_arguments
 from meshinfer.api.thinking_budget import budget_of
 from meshinfer.base.errors import BadInput
@@ -44,6 +45,19 @@ EXCEPTIONS: Mapping[str, Mapping[str, str]] = {
     "allow code": {
         "LFM2.5-VL": "the template does not escape strings",
         "Reka-Edge": "the template escapes non-ASCII letters, which llguidance allows only unescaped",
+    },
+    "keep run": {
+        **dict.fromkeys(
+            (
+                *("GLM-4.6", "Kimi-K2-Thinking", "MiniMax-M2", "google-gemma-4-31B-it"),
+                *("openai-gpt-oss-120b", "upstage-Solar-Open-100B"),
+            ),
+            "it drops earlier reasoning, and has no switch",
+        ),
+        **dict.fromkeys(
+            ("Mistral-Small-3.2-24B-Instruct-2506", "mistralai-Mistral-Nemo-Instruct-2407"),
+            "it writes the tools before the last user message",
+        ),
     },
     "allow markup": {"LFM2.5-VL": "the template does not escape strings"},
     "allow parallel": {LLM_JP: "it has <|end|> between calls, where gpt-oss ends its turn"},
@@ -273,6 +287,18 @@ def test_grammars_allow_turns(case: str):
             assert matcher.is_accepting() or any(matcher.validate_tokens([stop]) for stop in model.stop_token_ids)
 
     _check_all(f"allow {case}", check)
+
+
+def test_a_question_keeps_the_prefix_of_an_agents_run():
+    def check(family: Family) -> None:
+        def run_in(*messages: Message) -> str:
+            ask = GenerationInput(ModelId("any"), messages, tools=Tools((TOOLS[0],)))
+            (prompt,) = tokenised_prompts(ask, family.model, 0, 0, 10**6)
+            return family.model.prompt_text(prompt.token_ids).partition("KEEP_result3")[0]
+
+        assert run_in(*TASK) == run_in(*TASK, *NEXT), "differs"
+
+    _check_all("keep run", check)
 
 
 def test_text_grammar_allows_no_call_but_the_chosen():
