@@ -264,18 +264,20 @@ class Generation:
         salt = self.client_key_id if self.stores_cache else None
         dated = await self._with_date(ask, sent) if model.prints_date and ask.messages else ask
 
+        def prompts_with(tools: Tools | None) -> tuple[Prompt, ...]:
+            asked = replace(dated, tools=tools)
+            return tokenised_prompts(asked, model, card.vocab_size, seed, most_tokens, budget, images, salt)
+
         def tokenise() -> tuple[Tools | None, tuple[Prompt, ...]]:
-            rest = model, card.vocab_size, seed, most_tokens, budget, images, salt
+            room = prompt_budget(usable, usable, ask.max_new_tokens)
             if tools := self.recent_prompts.withdrawn_tools(replace(ask, messages=sent), self.client_key_id):
                 with suppress(
                     PromptTooLong
                 ):  # the client has not counted them, so they must leave room for the response
-                    (prompt,) = tokenised_prompts(replace(dated, tools=tools), *rest)
-                    if not prompt.dropped_messages and len(prompt.token_ids) <= prompt_budget(
-                        usable, usable, ask.max_new_tokens
-                    ):
+                    (prompt,) = prompts_with(tools)
+                    if not prompt.dropped_messages and len(prompt.token_ids) <= room:
                         return tools, (prompt,)
-            return ask.tools, tokenised_prompts(dated, *rest)
+            return ask.tools, prompts_with(ask.tools)
 
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:

@@ -158,11 +158,13 @@ async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix
     if agent == "claude":
         assert re.findall(r'"tool_name":"(\w+)', (project.parent / "asked").read_text())[:2] == ["Edit", "Bash"]
     for conversation in (("main", "summary"), ("sub-agent",)):
-        # opencode rewrites the history for its summary.
-        own = [turn for kind, turn in turns if kind in conversation and (kind, agent) != ("summary", "opencode")]
-        assert (
-            max(len(before.request.prompt_ids) - turn.cached_tokens for before, turn in pairwise(own)) <= BLOCK_TOKENS
-        )
+        for (_, before), (kind, turn) in pairwise(each for each in turns if each[0] in conversation):
+            lost = len(before.request.prompt_ids) - turn.cached_tokens
+            if (kind, agent) == ("summary", "claude"):
+                # It leaves out the last response, and a hybrid model's snapshots before that lie 512 tokens apart.
+                assert lost <= 512 + BLOCK_TOKENS
+            elif (kind, agent) != ("summary", "opencode"):  # it rewrites the whole history
+                assert lost <= BLOCK_TOKENS
 
 
 @pytest.mark.parametrize(

@@ -357,7 +357,7 @@ def test_rotary_scaling_of_llama_3_is_recognised(tmp_path: Path, target: Path) -
 @pytest.mark.parametrize(
     ("change", "reason"),
     [({"general.architecture": "bloom"}, "architecture 'bloom'; expected one of llama"),
-     ({"tokenizer.ggml.pre": "viking"}, "pre-tokenizer 'viking'; expected type 'llama', or 'gpt2' with one of smollm"),
+     ({"tokenizer.ggml.pre": "novel"}, "pre-tokenizer 'novel'; expected type 'llama' or 'gemma4', or 'gpt2'"),
      ({"tokenizer.ggml.model": "rwkv"}, "tokenizer of type 'rwkv'"),
      ({"llama.rope.scaling.type": "longrope"}, "rotary scaling of type 'longrope'; expected none or linear or yarn")],
 )  # fmt: skip
