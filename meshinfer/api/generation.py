@@ -271,9 +271,8 @@ class Generation:
         def tokenise() -> tuple[Tools | None, tuple[Prompt, ...]]:
             room = prompt_budget(usable, usable, ask.max_new_tokens)
             if tools := self.recent_prompts.withdrawn_tools(replace(ask, messages=sent), self.client_key_id):
-                with suppress(
-                    PromptTooLong
-                ):  # the client has not counted them, so they must leave room for the response
+                # The client has not counted them, so they must leave room for the response.
+                with suppress(PromptTooLong):
                     (prompt,) = prompts_with(tools)
                     if not prompt.dropped_messages and len(prompt.token_ids) <= room:
                         return tools, (prompt,)

@@ -400,9 +400,8 @@ def link_calls(messages: Sequence[Message]) -> list[Message]:
             call = owners[index]
             if index < call.index or out[-1].get("role") != "assistant" or out[-1].get("tool_calls"):
                 continue
-            if (
-                index - 2 in by_message and out[-1] is messages[index - 1]
-            ):  # text after the calls is a part of their response
+            # Text after the calls is a part of their response.
+            if index - 2 in by_message and out[-1] is messages[index - 1]:
                 text = "\n\n".join(filter(None, (out[turn]["content"], out[-1]["content"])))
                 out[turn] = {**out.pop(), **out[turn], "content": text}
             else:  # the model has responded since, and needs something to respond to
