@@ -71,7 +71,7 @@ def answer_grammar(
         has_space = is_closed and model.prompt_text(prompt_ids[-1:])[-1:].isspace()
         choices.append(_text_message(model, lark, "@text", allows_space="json_schema" in visible and not has_space))
     elif any_text:
-        rules += _prose_rules(model.call_format)
+        rules += _prose_rules(model, may_call=bool(tools))
         choices.append(_text_message(model, lark, "prose", allows_space=False))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
@@ -97,22 +97,24 @@ def answer_grammar(
     return json.dumps({"grammars": grammars}, ensure_ascii=False)
 
 
-def _prose_rules(form: CallFormat) -> list[str]:
+def _prose_rules(model: TextSide, *, may_call: bool) -> list[str]:
     """The rule `prose`: a text without the markers that begin a call.
 
     The lexer takes the longest match and never backs up. So each character that may begin a marker begins a new lexeme.
     """
+    form = model.call_format
     markers = [*filter(None, (form.start, form.plain_start, form.bare_start * ("<" in form.bare_start)))]
     markers += [PYTHON_TAG, FUNCTION_TAG] * form.is_first
     if form.start.count("<") > 1:  # MiniMax M3's would span several lexemes
         markers.append(form.start[form.start.rindex("<") :])
     firsts = "".join(sorted({rf"\x{{{ord(marker[0]):x}}}" for marker in markers}))
     calls = " | ".join(json.dumps(marker.removesuffix(">"), ensure_ascii=False) for marker in markers)
-    return [
-        "prose: PROSE_START? PROSE_PIECE*",
-        f"PROSE_START: /[^{firsts}]+/",
-        f"PROSE_PIECE: /[{firsts}][^{firsts}]*/ & ~(({calls}) {ANYTHING})",
-    ]
+    piece = f"PROSE_PIECE: /[{firsts}][^{firsts}]*/ & ~(({calls}) {ANYTHING})"
+    spelt = form.plain_start or form.start
+    if may_call or any(name in spelt for name in model.special_ids) or len(model.encode_answer(spelt)) == 1:
+        return ["prose: PROSE_START? PROSE_PIECE*", f"PROSE_START: /[^{firsts}]+/", piece]
+    # A model that has begun a marker of several tokens misspells its end, and writes the call. So it must not begin with one.
+    return ["prose: PROSE_START PROSE_PIECE*", rf"PROSE_START: /\s*[^\s\[{{{firsts}][^{firsts}]*/", piece]
 
 
 def _in_messages(form: CallFormat) -> CallFormat:

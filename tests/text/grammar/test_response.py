@@ -78,6 +78,14 @@ def test_answer_is_a_call_or_matches_the_format():
     assert not accepts(model, only_calls, tokenizer, "Paris")
 
 
+@pytest.mark.parametrize(("ordinary", "may_begin_with_tag"), [((), False), (("<tool_call>",), True)])
+def test_a_forbidden_call_cannot_begin_with_a_misspelt_marker(ordinary: tuple[str, ...], may_begin_with_tag: bool):
+    model, tokenizer = model_with(ordinary=ordinary)
+    grammar = answer_grammar(model, (), any_text=True)
+    assert accepts(model, grammar, tokenizer, "\nIt has <b>.")
+    assert accepts(model, grammar, tokenizer, "<tool_ call>") == may_begin_with_tag
+
+
 def test_thinking_off_allows_only_empty_reasoning():
     model, tokenizer = SPECIAL
     grammar = answer_grammar(model, (), text=TEXT, thinks=False)
