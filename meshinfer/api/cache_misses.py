@@ -71,9 +71,9 @@ class RecentPrompts:
         self._lock = threading.Lock()
 
     def withdrawn_tools(self, ask: GenerationInput, salt: str) -> Tools | None:
-        """If `ask` has calls but no tools: those of the prompt that it continues, forbidden. Call this in a thread.
+        """The previous turn's tools, with all calls forbidden, if `ask` has tool calls but omits the tools. Call this in a thread.
 
-        Codex asks for its summary with the whole history and no tools. They stand in the first tokens of the cached prefix.
+        Codex asks for its summary in this way. The cached prefix begins with the tools.
         """
         if ask.tools or not any(message.get("tool_calls") for message in ask.messages):
             return None

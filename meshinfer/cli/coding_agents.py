@@ -44,7 +44,7 @@ CODING_AGENTS: Mapping[str, CodingAgent] = {
 
 
 def models_to_use(url: str, api_key: str) -> list[str]:
-    """The loaded language models, or all of the mesh if none is loaded, or else those of other programs."""
+    """The first non-empty list of language models: loaded, stored in the mesh, or found in other programs."""
     from meshinfer.models.catalogue import companions_among
 
     instances = get(url, api_key, "/instance")["instances"]

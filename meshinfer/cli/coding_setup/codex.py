@@ -210,7 +210,7 @@ def _anchored(value: Any, directory: Path, key: str = "") -> Any:
     if isinstance(value, dict):
         return {name: _anchored(each, directory, name) for name, each in table(value).items()}
     if isinstance(value, list):
-        return [_anchored(each, directory, key) for each in _items(value)]
+        return [_anchored(each, directory, key) for each in value]
     is_path = isinstance(value, str) and key.endswith(("_file", "path", "_roots")) and not value.startswith("~")
     return str(directory / value) if is_path else value
 
@@ -219,9 +219,5 @@ def _toml(value: Any) -> str:
     if isinstance(value, dict):
         return "{" + ", ".join(f"{_toml(name)} = {_toml(each)}" for name, each in table(value).items()) + "}"
     if isinstance(value, list):
-        return "[" + ", ".join(map(_toml, _items(value))) + "]"
+        return "[" + ", ".join(map(_toml, value)) + "]"
     return json.dumps(value, ensure_ascii=False, default=str)
-
-
-def _items(value: Any) -> list[Any]:
-    return list(value)

@@ -17,7 +17,7 @@ WITH_OTHER_EXPERTS = ("qwen3_5_moe", "qwen3_vl_moe")
 
 _QWEN_EXPERTS = {"num_experts": "num_local_experts"}
 _RENAMED = {"qwen3_moe": _QWEN_EXPERTS, "qwen3_vl_moe_text": _QWEN_EXPERTS, "gpt2": {"n_ctx": "n_positions"}}
-"""By model type: mlx-lm's names of settings, and those of transformers."""
+"""For each model type, maps mlx-lm's config keys to transformers' keys."""
 _GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
 _ONE_EXPERT = re.compile(r"(.+\.mlp)\.experts\.(\d+)\.(\w+_proj\.weight)")
 

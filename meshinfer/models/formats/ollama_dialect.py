@@ -257,7 +257,7 @@ def _llama(model: Translation) -> None:
 
 
 def _glm_flash(model: Translation) -> None:
-    """Ollama has the widths of a head where llama.cpp has those of the compressed KV cache, and the reverse."""
+    """Ollama swaps llama.cpp's keys for the head dimensions and the latent KV dimensions."""
     model.become("deepseek2")
     rank = model.get("attention.kv_lora_rank")
     model.put("attention.key_length_mla", int(model.get("attention.key_length")))

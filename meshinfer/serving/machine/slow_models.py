@@ -1,4 +1,4 @@
-"""Notices a model whose steps take far longer on this machine than those of other models with its kind of weights. Pure.
+"""Detects a model that runs far slower on this machine than its weight format predicts. Pure.
 
 The probe runs a plain transformer, so it misses an operation of one model for which the engine has no fast kernel. Such a model
 is slow from its first step on, also in CPU time. One that has run at its predicted speed is never blamed: then the machine

@@ -1,6 +1,6 @@
-"""Remembers the loads that have failed on this node, so that none is repeated in vain.
+"""Remembers this node's failed loads, so that they are not retried.
 
-A seat whose load would fail again gets the earlier error at once, and no runner. That holds whoever asks for it: a request, a
+A seat whose load would fail again gets the cached error, and starts no runner. That holds whoever asks for it: a request, a
 repair, a standby or a planner of an earlier release. Only this node sees every failure, and whether its files have changed.
 
     the load ended with                            it is tried again

@@ -94,7 +94,7 @@ def chat_templates(metadata: Mapping[str, Any]) -> tuple[str | list[dict[str, st
 
 
 def is_fallback(source: str) -> bool:
-    """Whether a stored chat template is a guess of `chat_templates`."""
+    """Whether a stored chat template is the fallback that `chat_templates` writes for a file without one."""
     return _OPENING in source
 
 
