@@ -379,6 +379,8 @@ class NodeCard:
     model the whole context."""
     translates_gguf: bool = field(default=False, kw_only=True)
     """It runs GGUF files in Ollama's dialect. Earlier releases fail on them, or compute wrongly."""
+    fails_over_to_disk: bool | None = field(default=None, kw_only=True)
+    """Its setting `failover_to_disk`. None: an earlier release, which knows no `Offload.expert_slots`."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -64,7 +64,9 @@ class DeviceLayers:
 
 @dataclass(frozen=True, slots=True)
 class Offload:
-    """Where on its node a seat of llama.cpp has its layers. By default, all are on the CPU and in RAM.
+    """Where on its node a seat has its layers. By default, all are in memory: on MLX's device, or on llama.cpp's CPU.
+
+    A seat of MLX can only leave the experts of all its layers on the disk. One of llama.cpp divides its layers so:
 
     ```
     layers     | CPU     | gpus[0]          | gpus[1]         | the LM head is with the last layer, the embedding in RAM
@@ -79,8 +81,9 @@ class Offload:
     cpu_expert_layers: LayerIndex = 0
     """The CPU computes the experts of this many of the seat's first layers, also if a GPU runs the rest of those layers."""
     disk_expert_layers: LayerIndex = 0
-    """The experts of this many of the seat's first layers stay memory-mapped, and no memory is reserved for them. The CPU
-    computes them."""
+    """The experts of this many of the seat's first layers stay on the disk. llama.cpp maps them, and its CPU computes them."""
+    expert_slots: Annotated[int, between(0, 65_536)] = 0
+    """With MLX and `disk_expert_layers`: the experts that each layer caches in memory; at least those of one token."""
 
     @property
     def gpu_layers(self) -> int:
@@ -88,6 +91,9 @@ class Offload:
 
 
 NO_OFFLOAD: Final = Offload()
+EXPERT_READ_BUFFERS: Final = 32
+"""Experts that a seat with `expert_slots` holds besides them, for all layers together: those being read or converted, and
+those that a prefill chunk uses in passing. Raising it takes memory from the slots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +194,8 @@ class Placement:
                 each.pop("engine", None)
             if seat.offload == NO_OFFLOAD:
                 each.pop("offload", None)
+            elif not seat.offload.expert_slots:
+                each["offload"].pop("expert_slots", None)
         return {name: value for name, value in fields.items() if name not in defaults or value != defaults[name]}
 
     def engine_of(self, seat: Seat) -> str:
@@ -211,7 +219,8 @@ class Placement:
         encoding = () if self.activations == "exact" else (self.activations,)  # ids of the first release have none
         engine = () if self.engine == DEFAULT_ENGINE else (("engine", self.engine),)
         is_plain = all(self.engine_of(s) == self.engine and s.offload == NO_OFFLOAD for s in self.seats)
-        devices = () if is_plain else (tuple((self.engine_of(s), astuple(s.offload)) for s in self.seats),)
+        offloads = (astuple(s.offload)[: None if s.offload.expert_slots else -1] for s in self.seats)
+        devices = () if is_plain else (tuple(zip(map(self.engine_of, self.seats), offloads, strict=True)),)
         reserved = (self.context_tokens, self.concurrency)
         return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding, *engine, *devices)).encode()))
 
@@ -292,7 +301,14 @@ class Placement:
 
     def _validate_offload(self, index: int, seat: Seat) -> None:
         offload = seat.offload
-        if offload != NO_OFFLOAD and self.engine_of(seat) != LLAMA_ENGINE:
+        if offload.expert_slots:
+            is_plain = offload == Offload(disk_expert_layers=seat.layers, expert_slots=offload.expert_slots)
+            if not is_plain or self.engine_of(seat) != DEFAULT_ENGINE or seat.ranks > 1:
+                raise BadInput(
+                    f"seat {index} cannot have expert slots",
+                    expected="a seat of MLX outside a tensor group, with the experts of all its layers on the disk",
+                )
+        elif offload != NO_OFFLOAD and self.engine_of(seat) != LLAMA_ENGINE:
             raise BadInput(
                 f"seat {index} names devices for the engine {self.engine_of(seat)}",
                 expected=f"devices only for the engine {LLAMA_ENGINE}",
