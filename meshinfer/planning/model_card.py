@@ -354,6 +354,12 @@ def can_drop_drafts(card: ModelCard) -> bool:
     return card.can_speculate or (has_gained and card.extra == "vlm" and card.embedder is None)
 
 
+def reads_experts_from_disk(card: ModelCard) -> bool:
+    """Whether MLX can keep only some experts of each layer in memory, and read the others from the model's files."""
+    has_experts = any(layer.experts > layer.experts_per_token > 0 for layer in card.layers)
+    return has_experts and card.embedder is None and card.on_engine("mlx") is not None
+
+
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """`card`, to be placed with this draft model, for speculative decoding. The first stage's memory then includes it.
 
