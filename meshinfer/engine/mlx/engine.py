@@ -118,6 +118,7 @@ class MlxEngine(Engine):
             progress=progress,
             still_come=files_pending,
             kv_format=placement.kv_format,
+            expert_slots=seat.offload.expert_slots,
         )
         self._stepper = stepper = Stepper(
             loaded,

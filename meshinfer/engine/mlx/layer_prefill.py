@@ -10,6 +10,7 @@ import mlx.core as mx
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.mlx.cache_entry import as_entry
+from meshinfer.engine.mlx.expert_cache import without_reads
 from meshinfer.engine.mlx.kv_export import export_payloads, import_chain, layout_of, lazily_filled
 from meshinfer.engine.mlx.memory import reporting_out_of_memory
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
@@ -27,7 +28,7 @@ class MlxLayerPrefill:
         self._entry = as_entry(self._part.make_cache())
 
     def restore(self, blocks: Iterable[KvBlock]) -> None:
-        with self._part.applied():
+        with self._part.applied(), without_reads(self._stepper.experts):
             layout = layout_of(lazily_filled(self._part))
         with reporting_out_of_memory():
             import_chain(self._part, self._entry, blocks, layout)

@@ -37,6 +37,9 @@ from mlx_lm.utils import _get_classes, load_config, load_model  # pyright: ignor
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.expert_cache import ExpertCache, without_reads
+from meshinfer.engine.mlx.expert_places import ExpertPlaces, find_experts
+from meshinfer.engine.mlx.expert_reads import ExpertFiles
 from meshinfer.engine.mlx.gguf.gemma2 import WindowedGemma2
 from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without_unused
 from meshinfer.engine.mlx.gguf.qwen35 import TiledQwen35
@@ -91,6 +94,8 @@ class LoadedSeat:
     """Size of the parameters in memory."""
     group: TensorGroup | None = None
     """Its tensor group. None if one node runs the stage."""
+    experts: ExpertCache | None = None
+    """None if all its experts are in memory."""
 
     @property
     def leads(self) -> bool:
@@ -116,20 +121,27 @@ def load_seat(
     ranks: int = 1,
     still_come: Callable[[], bool] = lambda: False,
     kv_format: KvFormat = "f32",
+    expert_slots: int = 0,
 ) -> LoadedSeat:
     """Load layers `[start, end)` of the model in `directory`; with `end` None, up to the last layer.
 
     `computes_float32` and `keeps_weights` are fields of `engine.mlx.platform.Platform`. In a tensor group of several `ranks`,
     only the part of `rank` is read into memory. `still_come` returns whether parts of the files are still being fetched.
+    With `expert_slots`, each layer holds so many routed experts, and steps read the others (`engine.mlx.expert_cache`).
 
     Raises:
+        BadInput: the experts cannot be read from the disk.
         CorruptModel: a file is missing, truncated or invalid. The error names it.
         NotSplittable: the model cannot be split at these layers.
         OutOfMemory: an allocation failed.
     """
+    expert_files = ExpertFiles(directory) if expert_slots else None
     as_stored: dict[FileTensor, mx.array] = {}
-    with recorded_tensors(None if computes_float32 else as_stored) as tensors:
+    with recorded_tensors(as_stored) as tensors:
         model, config = open_model(directory)
+    experts = None
+    if expert_files and (places := experts_of(directory, model, as_stored, slice(start, end))):
+        experts = ExpertCache(model, places, expert_files, expert_slots)
     is_part = (directory / STORED_RANGES).exists()
     unchanged = unchanged_tensors(tensors, parameters_of(model)) if is_part and ranks > 1 else {}
     if not keeps_weights:
@@ -154,8 +166,9 @@ def load_seat(
         own_parts = {unchanged[path]: division for path, division in divided.items() if path in unchanged}
         groups = [[*group.values(), *rope] for group in needed]
         files = PartialFiles(directory, tensors, groups, still_come, own_parts, rank, ranks)
-    by_layer = [[array for name, array in group.items() if name in read] for group in needed]
-    sources = _sources(as_stored, by_layer)
+    slots = experts.install() if experts else {}
+    by_layer = [[slots.get(id(array), array) for name, array in group.items() if name in read] for group in needed]
+    sources = _sources({} if computes_float32 else as_stored, by_layer)
     # Otherwise every tensor would stay in memory in addition to the parameter made of it.
     tensors.clear()
     as_stored.clear()
@@ -177,11 +190,19 @@ def load_seat(
     read_arrays(directory, rope)
     stage.kv_format = kv_format
     if not computes_float32:
-        _warm_up(stage, lambda: progress(total, total, 0))
+        with without_reads(experts):
+            _warm_up(stage, lambda: progress(total, total, 0))
     # Frees the parameters from before the conversion to float32, and the warm-up's buffers.
     mx.clear_cache()
     wire_weights()  # some models make further arrays in their first step
-    return LoadedSeat(stage, str(config["model_type"]), vocabulary_of(model, structure), total, group)
+    return LoadedSeat(stage, str(config["model_type"]), vocabulary_of(model, structure), total, group, experts)
+
+
+def experts_of(
+    directory: Path, model: nn.Module, as_stored: Mapping[FileTensor, mx.array], layers: slice
+) -> ExpertPlaces:
+    """Where the files have the experts of these layers of a model from `open_model`. Raises as `find_experts`."""
+    return find_experts(directory, model, as_stored, layers, lambda: open_model(directory)[0])
 
 
 def open_model(directory: Path) -> tuple[nn.Module, dict[str, Any]]:

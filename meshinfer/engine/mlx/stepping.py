@@ -35,6 +35,7 @@ from meshinfer.engine.mlx.cache_parts import is_truncatable
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.cpu.fallbacks import FallbackLog
 from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.expert_cache import without_reads
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable
 from meshinfer.engine.mlx.kv_export import (
@@ -80,6 +81,8 @@ class Stepper(PipelineStage):
     ) -> None:
         self.stage = stage = seat.stage
         self.vocab_size = seat.vocab_size
+        self.experts = seat.experts
+        """With experts on the disk, each layer waits for its router. So no step is captured, built or submitted ahead."""
         self.sampler = MlxSampler()
         self.leads, self.is_rank = seat.leads, seat.group is not None
         self.needs_snapshots = any(map(needs_snapshots, stage.make_cache()))
@@ -112,6 +115,9 @@ class Stepper(PipelineStage):
         # mlx-vlm's caches cannot be restored in place.
         self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, VlmModel)
         self._captured = CapturedSteps(stage, has_results=self.leads)
+        if self.experts:
+            self._builds_ahead = False
+            self._captured.disable()
         self._fallbacks = FallbackLog(model_name or seat.model_type)
 
     @property
@@ -182,7 +188,8 @@ class Stepper(PipelineStage):
 
     def warm_up(self, tokens: int) -> None:
         entry = self.new_cache()
-        self.stage.warm_up(tokens, entry.full())
+        with without_reads(self.experts):
+            self.stage.warm_up(tokens, entry.full())
         self._measure(entry.full())
         del entry
         mx.clear_cache()
@@ -237,7 +244,7 @@ class Stepper(PipelineStage):
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> Entry:
         if not self._layout:
-            with self._without_all_reduce():
+            with self._without_all_reduce(), without_reads(self.experts):
                 example = lazily_filled(self.stage)
             self._layout = layout_of(example)
             self._measure(example.full())
@@ -338,7 +345,12 @@ class Stepper(PipelineStage):
         Returns:
             Whether it did. This needs the GPU path and the whole model, and memory for a second copy of recurrent states.
         """
-        if self._gpu is None or self.group is not None or not (self.stage.is_first and self.stage.is_last):
+        if (
+            self._gpu is None
+            or self.group is not None
+            or self.experts
+            or not (self.stage.is_first and self.stage.is_last)
+        ):
             return False
         entry = self.caches.batch(control.cache)
         if not entry.can_run_ahead or (entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes)):

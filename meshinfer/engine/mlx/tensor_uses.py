@@ -40,15 +40,19 @@ _recorders: list[Callable[[Path, dict[str, mx.array]], None]] = []
 
 
 @contextmanager
-def recorded_tensors(as_stored: dict[FileTensor, mx.array] | None = None) -> Generator[dict[FileTensor, mx.array]]:
+def recorded_tensors(
+    as_stored: dict[FileTensor, mx.array] | None = None, replaced: Mapping[FileTensor, mx.array] = MappingProxyType({})
+) -> Generator[dict[FileTensor, mx.array]]:
     """Records the tensors that `mx.load` and `gguf_tensors` read from files while this context is open, as lazy arrays.
 
     `as_stored` gets them before grouped ones are rearranged: evaluating those arrays only reads files.
+    The model gets the arrays of `replaced` instead of those tensors.
     """
     found: dict[FileTensor, mx.array] = {}
     load: Any = mx.load
 
     def record(path: Path, loaded: dict[str, mx.array]) -> None:
+        loaded |= {name: replaced[path.name, name] for name in loaded if (path.name, name) in replaced}
         if as_stored is not None:
             as_stored.update({(path.name, name): array for name, array in loaded.items()})
         loaded |= _ungrouped(path, loaded)
@@ -206,7 +210,7 @@ class PartialFiles:
         missing = [
             (file, name, end - begin)
             for (file, name), begin, end in wanted
-            if not _has(listed.ranges.get(file, []), begin, end)
+            if not has_range(listed.ranges.get(file, []), begin, end)
         ]
         if not missing:
             return 1.0
@@ -234,7 +238,7 @@ def _rows_of(begin: int, end: int, blocks: int, rank: int, ranks: int) -> list[t
     return [(first + block * number, first + block * number + own) for number in range(blocks)]
 
 
-def _has(stored: Sequence[Sequence[int]], begin: int, end: int) -> bool:
+def has_range(stored: Sequence[Sequence[int]], begin: int, end: int) -> bool:
     """Whether `[begin, end)` is in one of these ranges, which are sorted."""
     index = bisect_right(stored, begin, key=itemgetter(0)) - 1
     return index >= 0 and end <= stored[index][1]

@@ -1,0 +1,251 @@
+"""Keeps some routed experts of each layer in slots, and reads the others from the disk when the router chooses them.
+
+A layer's ordinary module computes on stacks of slots instead of stacks of experts. Its caller waits for the router, reads
+the misses into the least recently used slots, and passes slots as indices. Routing never changes.
+
+A step that needs more experts than there are slots runs in waves. A wave has all tokens of a few experts, so each expert
+is read once, and is multiplied with the same rows as in a resident layer:
+
+    read:      │ wave 1 │ wave 2 │ wave 3 │
+    compute:   │ hits   │ wave 1 │ wave 2 │ wave 3 │
+
+An expert's age is that of its last token. So a chunk leaves the experts of its end in the slots, which decode needs next.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx import nn
+from numpy.typing import NDArray
+
+from meshinfer.engine.mlx.expert_places import ExpertPlaces, StoredArray
+from meshinfer.engine.mlx.expert_reads import ExpertFiles
+from meshinfer.engine.mlx.gguf.blocks import to_mlx
+from meshinfer.engine.mlx.gguf.layers import BlockLayer
+from meshinfer.engine.mlx.structure import override_call
+
+_WAVE_EXPERTS = 8
+"""Raising it takes more `EXPERT_READ_BUFFERS` where experts are converted, and a chunk evicts more recent experts."""
+_COMBINED = "weights", "shared", "residual"
+"""mlx-vlm's module also combines its experts' outputs, with these arguments."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExpertCounts:
+    """Since the seat was loaded. An expert counts once for each step and layer that uses it."""
+
+    hits: int
+    misses: int
+    read_bytes: int
+
+
+class ExpertCache:
+    """The expert slots of a seat. Create it before the `model`'s parameters are converted, and `install` it afterwards."""
+
+    def __init__(self, model: nn.Module, places: ExpertPlaces, files: ExpertFiles, slots: int) -> None:
+        modules = dict(model.named_modules())
+        self.files = files
+        self.reads = True
+        """False in `without_reads`."""
+        self.pending: list[mx.array] = []
+        """The latest result, which may be lazy. It is evaluated before a slot is overwritten."""
+        self._layers = [_Slots(self, modules[path], stored, slots) for path, stored in places.items()]
+        files.keep_for(array for stored in places.values() for array in stored.values())
+
+    @property
+    def counts(self) -> ExpertCounts:
+        hits, misses = sum(each.hits for each in self._layers), sum(each.misses for each in self._layers)
+        return ExpertCounts(hits, misses, self.files.read_bytes)
+
+    def install(self) -> dict[int, mx.array]:
+        """Replace the experts with empty slots. Returns these, lazy, by the ids of the parameters that they replace."""
+        return {key: array for layer in self._layers for key, array in layer.install().items()}
+
+
+@contextmanager
+def without_reads(cache: ExpertCache | None) -> Generator[None]:
+    """A context for steps whose values do not matter. They stay lazy, and use whatever the slots hold."""
+    if cache:
+        cache.reads = False
+    try:
+        yield
+    finally:
+        if cache:
+            cache.reads = True
+
+
+class _Slots:
+    """The slots of one expert module."""
+
+    def __init__(self, cache: ExpertCache, module: nn.Module, stored: Mapping[str, StoredArray], slots: int) -> None:
+        self.hits = self.misses = 0
+        self._cache, self._module, self._stored = cache, module, stored
+        self._types = {name: _parameter(module, name).dtype for name in stored}
+        self._blocks = {name: each.mode for name, each in module.items() if isinstance(each, BlockLayer)}
+        experts = next(iter(stored.values())).shape[0]
+        self._count = min(slots, experts)
+        self._slot_of = np.full(experts, -1, np.int32)
+        """-1: the expert is on the disk."""
+        self._expert_in = np.full(self._count, -1)
+        self._used_at = np.full(self._count, -1)
+        """For each slot, the number of the latest choice of its expert."""
+        self._choices = 0
+        self._memory: dict[str, NDArray[np.uint8]] = {}
+        self._is_direct = False
+        """Slots hold the files' bytes, in memory that the CPU can write."""
+
+    def install(self) -> dict[int, mx.array]:
+        module, slots = self._module, dict[int, mx.array]()
+        self._module = copy.copy(module)
+        self._blocks = {name: kind for name, kind in self._blocks.items() if not isinstance(module[name], BlockLayer)}
+        stacks = {name.partition(".")[0] for name in self._stored}
+        for stack in (module[name] for name in stacks):
+            for name, array in stack.parameters().items():
+                stack[name] = slots[id(array)] = mx.zeros((self._count, *array.shape[1:]), array.dtype)
+        is_converted = self._blocks or any(_parameter(module, name).dtype != own for name, own in self._types.items())
+        self._is_direct = shares_memory() and not is_converted
+        for name in stacks:  # code that bypassed the call would take slots for experts
+            del module[name]
+            vars(module).pop(name, None)
+        override_call(module, lambda _, *arguments, **options: self._call(*arguments, **options))
+        return slots
+
+    def _call(self, x: mx.array, indices: mx.array, *further: Any, **options: Any) -> mx.array:
+        cache = self._cache
+        if not cache.reads:
+            return self._module(x, indices % self._count, *further, **options)
+        mx.eval(indices, cache.pending)
+        cache.pending = []
+        chosen = np.asarray(indices).reshape(-1)
+        latest = {expert: self._choices + at for at, expert in enumerate(chosen.tolist())}
+        self._choices += chosen.size
+        hits, misses = list[int](), list[int]()
+        for expert in sorted(latest, key=latest.__getitem__):
+            (hits if self._slot_of[expert] >= 0 else misses).append(expert)
+        self._used_at[self._slot_of[hits]] = [latest[expert] for expert in hits]
+        self.hits, self.misses = self.hits + len(hits), self.misses + len(misses)
+        if len(latest) > self._count:
+            waves = self._waves(hits, misses, latest)
+            if "shared" not in inspect.signature(self._module.__call__).parameters:
+                return self._in_waves(waves, chosen, x, indices.shape, *further, **options)
+            combining = {"weights": None, "shared": None} | dict(zip(_COMBINED, further, strict=False)) | options
+            return self._module._combine(self._in_waves(waves, chosen, x, indices.shape), **combining)  # noqa: SLF001
+        while misses:
+            with self._reading(misses if self._is_direct else misses[:_WAVE_EXPERTS], hits, latest) as read:
+                hits, misses = hits + read, misses[len(read) :]
+        slots = mx.array(self._slot_of[chosen].astype(np.uint32).reshape(indices.shape))
+        result = self._module(x, slots, *further, **options)
+        cache.pending = [copy.copy(result)]
+        return result
+
+    def _in_waves(
+        self,
+        waves: Generator[list[int]],
+        chosen: NDArray[Any],
+        x: mx.array,
+        shape: Sequence[int],
+        weights: mx.array | None = None,
+    ) -> mx.array:
+        """The output of each chosen expert. `shape` is that of the indices, and of the router's `weights` if it takes them."""
+        tokens, outputs, order = x.reshape(-1, x.shape[-1]), list[mx.array](), list[NDArray[Any]]()
+        with closing(waves):
+            for wave in waves:
+                order.append(own := np.concatenate([np.flatnonzero(chosen == expert) for expert in wave]))
+                slots = mx.array(self._slot_of[chosen[own], None].astype(np.uint32))
+                further = () if weights is None else (weights.reshape(-1, 1)[mx.array(own)],)
+                outputs.append(self._module(tokens[mx.array((own // shape[-1]).astype(np.uint32))], slots, *further))
+                mx.eval(outputs[-1])
+        places = mx.array(np.argsort(np.concatenate(order)).astype(np.uint32))
+        return mx.concatenate(outputs)[places].reshape(*shape, -1)
+
+    def _waves(self, hits: list[int], misses: list[int], latest: Mapping[int, int]) -> Generator[list[int]]:
+        """Groups of experts that are in their slots until the next group is asked for."""
+        size = max(1, min(_WAVE_EXPERTS, self._count // 4))
+        while len(hits) > size:
+            yield hits[:size]
+            hits = hits[size:]
+        while hits or misses:
+            with self._reading(misses[:size], hits, latest) as read:
+                if hits:
+                    yield hits
+            hits, misses = read, misses[len(read) :]
+
+    @contextmanager
+    def _reading(self, misses: list[int], busy: list[int], latest: Mapping[int, int]) -> Generator[list[int]]:
+        """Read the first `misses` during this context: as many as there are slots besides those of the `busy` experts."""
+        taken = set(self._slot_of[busy].tolist())
+        oldest: list[int] = np.argsort(self._used_at)[: len(misses) + len(taken)].tolist()
+        slots = [slot for slot in oldest if slot not in taken][: len(misses)]
+        experts = misses[: len(slots)]
+        evicted = self._expert_in[slots]
+        self._slot_of[evicted[evicted >= 0]] = self._expert_in[slots] = self._used_at[slots] = -1  # a read may fail
+        buffers = [{name: self._buffer(name, slot) for name in self._stored} for slot in slots]
+        reads = self._cache.files.start(
+            [(self._stored[name].row(expert), buffer) for name, buffer in own.items()]
+            for expert, own in zip(experts, buffers, strict=True)
+        )
+        try:
+            yield experts
+        finally:
+            self._cache.files.finish(reads)
+        for slot in slots:
+            self._fill(slot, buffers.pop(0))
+        self._slot_of[experts], self._expert_in[slots] = slots, experts
+        self._used_at[slots] = [latest[expert] for expert in experts]
+
+    def _buffer(self, name: str, slot: int) -> NDArray[np.uint8]:
+        """Where the stored bytes of a parameter are read to."""
+        if self._is_direct:
+            return self._bytes_of(name)[slot]
+        return np.empty(self._stored[name].row(0).size, np.uint8)
+
+    def _bytes_of(self, name: str) -> NDArray[np.uint8]:
+        """The memory of a parameter, with a row for each slot."""
+        if name not in self._memory:
+            self._memory[name] = _bytes(_parameter(self._module, name)).reshape(self._count, -1)
+        return self._memory[name]
+
+    def _fill(self, slot: int, stored: Mapping[str, NDArray[np.uint8]]) -> None:
+        """Make an expert's stored bytes the content of a slot. It must convert them as `load_seat` does a resident layer."""
+        if self._is_direct:
+            return
+        arrays = {
+            name: mx.array(data).view(self._types[name]).reshape(1, *self._stored[name].shape[1:])
+            for name, data in stored.items()
+        }
+        for stack, kind in self._blocks.items():
+            arrays |= {f"{stack}.{name}": array for name, array in to_mlx(kind, arrays[f"{stack}.weight"]).items()}
+        arrays = {
+            name: mx.contiguous(each.astype(_parameter(self._module, name).dtype)) for name, each in arrays.items()
+        }
+        if shares_memory():
+            mx.eval(arrays)
+            for name, array in arrays.items():
+                self._bytes_of(name)[slot] = _bytes(array)
+            return
+        mx.synchronize()  # MLX updates an array in place only if no running work holds it
+        for name, array in arrays.items():
+            _parameter(self._module, name)[slot : slot + 1] = array
+        mx.eval(self._module.parameters())
+
+
+def shares_memory() -> bool:
+    """Whether the CPU can write into the device's arrays."""
+    return mx.default_device().type == mx.DeviceType.cpu or mx.metal.is_available()
+
+
+def _parameter(module: nn.Module, path: str) -> mx.array:
+    stack, name = path.split(".")
+    return module[stack][name]
+
+
+def _bytes(array: mx.array) -> NDArray[np.uint8]:
+    return np.frombuffer(memoryview(array).cast("B"), np.uint8)  # pyright: ignore[reportArgumentType] - it is a buffer
