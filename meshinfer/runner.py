@@ -61,7 +61,7 @@ from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import probe_loads, wait_for_calm, watching_others
 from meshinfer.system.cpu import cpu_timer, thread_count, usable_cores
-from meshinfer.system.disk_speed import mapped_read_rate
+from meshinfer.system.disk_speed import mapped_read_rate, parallel_read_rate
 from meshinfer.system.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
@@ -124,7 +124,7 @@ def main() -> None:
     speed.add_argument("--seconds", type=float, default=5.0)
     speed.add_argument("--memory-bytes", type=int, default=0, help="0: do not test memory")
     speed.add_argument("--device", default="", help="measure llama.cpp on this one of its devices")
-    speed.add_argument("--disk", type=Path, help="also measure the disk of this directory")
+    speed.add_argument("--disk", type=Path, help="measure the disk of this directory; alone, it needs no engine")
     reference = commands.add_parser("reference")
     reference.add_argument("directory", type=Path)
     reference.add_argument("question", type=Path)
@@ -476,6 +476,10 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
     if len(given) != len(named):
         raise BadInput(f"{len(given)} shapes for {len(named)} kinds", expected="one for each, or none")
+    began = time.monotonic()
+    disk_rates = (mapped_read_rate(disk), parallel_read_rate(disk)) if disk else (0.0, 0.0)
+    if disk and not named and not memory_bytes:
+        return msgspec.json.encode(SpeedReport((), None, time.monotonic() - began, *disk_rates)).decode()
     if device == CPU_DEVICE:
         hide_gpus()
     elif device:
@@ -497,8 +501,7 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     # The CPU time of a single thread does not depend on other programs.
     included = 0.0 if thread_count() == 1 and cpu_timer() is time.process_time else usual
     measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
-    disk_rate = mapped_read_rate(disk) if disk else 0.0
-    return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, disk_rate)).decode()
+    return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, *disk_rates)).decode()
 
 
 def _tune_threads() -> None:

@@ -326,6 +326,8 @@ class NodeCard:
     """Memory besides that of `memory_usable_bytes` (`topology.devices`). What is promised there is in `seats`."""
     disk_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
+    disk_read_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    """Rate of parallel reads from that disk, as MLX's expert cache makes them. 0: not measured, as in earlier releases."""
     backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)
     """None for earlier releases, which only copy files, and only for placements in which they have a seat."""
     helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = field(default=None, kw_only=True)

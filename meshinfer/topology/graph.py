@@ -142,6 +142,7 @@ class Topology:
                     ),  # earlier releases agree on the rest
                     *card.extras,
                     *_device_facts(card),
+                    *_disk_facts(card),
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )
@@ -209,6 +210,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "devices": [_device_to_json(card, device) for device in card.devices],
         "device_faults": list(card.device_faults),
         "disk_read_gb": round(card.disk_bytes_per_second / 1e9, 3) or None,
+        "disk_parallel_read_gb": round(card.disk_read_bytes_per_second / 1e9, 3) or None,
     }
 
 
@@ -229,6 +231,11 @@ def _device_to_json(card: NodeCard, device: Device) -> dict[str, Any]:
 def _speed_facts(measured: KindSpeed) -> tuple[object, ...]:
     slow = ((each.digest, each.factor) for each in measured.slow_models)
     return (measured.kind, *_quantised(measured.speed), *slow)
+
+
+def _disk_facts(card: NodeCard) -> list[float]:
+    rates = card.disk_bytes_per_second, card.disk_read_bytes_per_second
+    return list(map(quantise, rates)) if card.disk_read_bytes_per_second else []
 
 
 def _device_facts(card: NodeCard) -> list[object]:

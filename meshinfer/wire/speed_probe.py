@@ -177,3 +177,5 @@ class SpeedReport:
     """Duration of the measurement, without starting the process."""
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """See `NodeCard.disk_bytes_per_second`. 0: not requested, or not possible."""
+    disk_read_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    """Likewise, see `NodeCard.disk_read_bytes_per_second`."""

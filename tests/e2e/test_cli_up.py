@@ -70,7 +70,9 @@ def test_the_speed_of_both_engines_is_measured(running: RunningAgent):
 
     def is_measured() -> bool:
         (node,) = get(running.url, "/topology")["nodes"].values()
-        return bool(node["speeds"]) and any(device["speeds"] for device in node["devices"])
+        return bool(node["speeds"] and node["disk_read_gb"] and node["disk_parallel_read_gb"]) and any(
+            device["speeds"] for device in node["devices"]
+        )
 
     wait_until(is_measured, 240, "the speeds are on the card")
 

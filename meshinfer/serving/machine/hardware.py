@@ -26,6 +26,7 @@ from meshinfer.serving.machine.device_choice import DeviceRules
 from meshinfer.serving.machine.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
 from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.serving.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
+from meshinfer.serving.machine.disk_probe import DiskProbe
 from meshinfer.serving.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, mlx_device
 from meshinfer.serving.machine.node_probes import device_probe, node_probe
@@ -80,7 +81,10 @@ class NodeHardware:
         self._gpu = await trio.to_thread.run_sync(nvidia.own_gpu)
         if self._first_device.startswith("MIG-"):
             self._gpu = nvidia.Gpu(0, self._first_device, nvidia.MIG_NAME)
+        node = self._ports.this_node
+        disk = DiskProbe(node.settings.home, self._ports.store.root, node.announce, self._runners.probe_gate)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(disk.run, name="disk probe")
             self._runners.on_fault = partial(self._on_fault, nursery)
             while True:
                 with trio.CancelScope() as self._on_this_device:

@@ -101,7 +101,7 @@ def device_probe(
     build: str,
     on_crash: Callable[[str], None] = lambda _why: None,
 ) -> SpeedProbe:
-    """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
+    """The probe of one device of llama.cpp, in the given `build`."""
     card, work = this_node.own_card, RunnerWork()
 
     def room() -> ProbeRoom:
@@ -118,16 +118,9 @@ def device_probe(
         if devices != listed:
             this_node.announce(devices=devices)
 
-    def publish_disk(bytes_per_second: float) -> None:
-        if device.is_cpu and bytes_per_second != card().disk_bytes_per_second:
-            this_node.announce(disk_bytes_per_second=bytes_per_second)
-
     async def ask(question: ProbeQuestion) -> SpeedReport:
         seconds = MEASURING_SECONDS / min(max(1, len(card().devices)), SHARING_DEVICES)
-        disk = None
-        if device.is_cpu and not card().disk_bytes_per_second:
-            disk = store.root if await trio.Path(store.root).is_dir() else this_node.settings.home
-        question = replace(question, device_id=device.device_id, seconds=seconds, disk=disk)
+        question = replace(question, device_id=device.device_id, seconds=seconds)
         with suppress(EngineFault):  # a suspend can cause one
             return await ask_process(question)
         try:
@@ -153,7 +146,6 @@ def device_probe(
             arithmetic=Arithmetic.FLOAT32_OVER_STORED,
             is_slowed=lambda: device.is_cpu and card().slowdown > 1,
             file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
-            publish_disk=publish_disk,
             # On the CPU, llama.cpp is like MLX with the kernels. A GPU's speed is not bounded by the cores.
             own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
             must_give_way=lambda: room().must_give_way,

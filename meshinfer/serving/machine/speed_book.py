@@ -111,6 +111,7 @@ class KeptSpeeds:
     memory_ceiling_bytes: Annotated[int, at_least(0)] = 0
     """The engine got this much memory and was refused more; 0: it was refused nothing."""
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    """Stored by earlier releases. The agent uses `disk_probe`."""
     slow_models: Annotated[tuple[KeptModel, ...], sized(0, SLOW_MODELS_LIMIT)] = ()
 
 

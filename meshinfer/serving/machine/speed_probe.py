@@ -91,6 +91,7 @@ class ProbePorts:
     """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
     file_name: str = "speed.json"
     publish_disk: Callable[[float], None] = lambda _bytes_per_second: None
+    """For programs written against earlier releases. The agent uses `disk_probe`."""
     must_give_way: Callable[[], bool] | None = None
     """For a probe that may start next to runners: whether it has to end now."""
     load: Callable[[], float] = lambda: 0.0

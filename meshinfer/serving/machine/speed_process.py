@@ -54,7 +54,7 @@ class ProbeQuestion:
     """A device of llama.cpp. Empty: MLX is measured."""
     seconds: float = MEASURING_SECONDS
     disk: Path | None = None
-    """A directory whose disk is measured too."""
+    """A directory whose disk is measured. Without kinds and memory, no engine is loaded."""
 
 
 def machine_fingerprint(accelerator: str, kernels: str = "") -> str:

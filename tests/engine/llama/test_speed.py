@@ -13,7 +13,6 @@ from meshinfer.engine.llama import speed
 from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.random_model import TYPES, RandomModel, recurrent, transformer
-from meshinfer.system.disk_speed import mapped_read_rate
 from meshinfer.topology.speed import RECURRENCES
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape
 
@@ -52,9 +51,3 @@ def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatc
 def test_a_kind_of_mlx_is_refused() -> None:
     with pytest.raises(BadInput, match="no kind of GGUF weights"):
         speed.measure([("q4g64", SMALL)], 0.0)
-
-
-def test_the_disk_is_measured_without_leaving_a_file(tmp_path: Path) -> None:
-    assert mapped_read_rate(tmp_path) > 0
-    assert not list(tmp_path.iterdir())
-    assert mapped_read_rate(tmp_path / "missing") == 0

@@ -40,14 +40,13 @@ class Pc(Node):
         super().__init__(home)
         card = gaming_pc()
         unmeasured = tuple(replace(each, speeds=()) for each in card.devices)
-        self.own = replace(card, devices=unmeasured, memory_promised_bytes=GIB, disk_bytes_per_second=1e9)
+        self.own = replace(card, devices=unmeasured, memory_promised_bytes=GIB)
         self.wanted, self.sessions = {"q4_k": LayerShape()}, 0
         self.steps, self.available_bytes = 1, GIB
         self.memory_limit_bytes, self.memory_reserve = 0, 0.1
 
     def announce(self, **changes: Any) -> None:
-        # With a known disk, the probe uses no thread, for which the virtual clock would not wait.
-        self.own = replace(self.own, **changes | {"disk_bytes_per_second": 1e9})
+        self.own = replace(self.own, **changes)
         self.card = self.own.devices[0].speeds
 
     def start(self, nursery: trio.Nursery, device_id: str = "Vulkan0") -> None:
