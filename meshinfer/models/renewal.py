@@ -3,7 +3,7 @@
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
 So is one that does not say what its recurrent layers compute, or which layers share a KV cache, or that lacks the MTP
 head or the vision encoder of its files, or that takes Qwen3-Embedding or Qwen3-Reranker for a language model,
-or that names only llama.cpp for a GGUF file of Qwen 3.5.
+or that names only llama.cpp for a GGUF file of Qwen 3.5, or that may wrongly let MLX read experts from the disk.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description. A GGUF model may first need `models.corrections`.
@@ -22,7 +22,10 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.corrections import correct
 from meshinfer.models.engine_jobs import Describe, describe
+from meshinfer.models.formats.adapters import ADAPTER
+from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.embedders import embedder_settings, task_by_name
+from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, mlx_refusal
 from meshinfer.models.formats.gguf_mtp import gguf_head_card
@@ -33,7 +36,7 @@ from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import cancellable
-from meshinfer.planning.model_card import ModelCard, VisionCard
+from meshinfer.planning.model_card import ModelCard, VisionCard, reads_experts_from_disk
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.messages import ModelInfo
 
@@ -41,6 +44,8 @@ log = logging.getLogger(__name__)
 
 _GGUF_HEADS_REVISION = 2
 """From this revision on, a card without a head means that its GGUF file has none."""
+_DISK_EXPERTS_REVISION = 3
+"""From this revision on, cards have `has_resident_experts`."""
 
 
 def is_outdated(card: ModelCard) -> bool:
@@ -58,6 +63,8 @@ def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
         return True
     if _lacks_mlx(store.path(info.card.model_id), info.card):
         return True
+    if _may_misjudge_experts(store.path(info.card.model_id), info.card):
+        return True
     is_misjudged = info.card.embedder is None and task_by_name(info.card.model_type, info.card.model_id)
     if is_misjudged and embedder_settings(store.path(info.card.model_id), info.card.model_id):
         return True
@@ -69,6 +76,16 @@ def _lacks_mlx(directory: Path, card: ModelCard) -> bool:
     if card.engine_names != (LLAMA_ENGINE,) or card.embedder or not (architecture and architecture.is_hybrid):
         return False
     return not mlx_refusal(read_model_header(stored_gguf(directory), vocabulary=False))
+
+
+def _may_misjudge_experts(directory: Path, card: ModelCard) -> bool:
+    """GGUF files and mlx-lm's conversions store experts as they are used, so their data need not be read again."""
+    if card.revision >= _DISK_EXPERTS_REVISION or not reads_experts_from_disk(card):
+        return False
+    config = read_json(directory / CONFIG)
+    is_converted = bool(stored_gguf(directory)) or "quantization" in config
+    # Earlier releases counted a matrix of DeepSeek-V4.1's attention as experts.
+    return not is_converted or ADAPTER in config or bool(card.extra) or card.model_type == "deepseek_v41"
 
 
 def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:

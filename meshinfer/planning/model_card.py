@@ -227,6 +227,8 @@ class ModelCard:
     """Its GGUF file is in Ollama's dialect, so only nodes with `NodeCard.translates_gguf` run it."""
     file_type: Annotated[int, between(-1, 2**16)] = -1
     """`general.file_type` of a GGUF file: its mix of formats, such as Q4_K_M. -1: not known."""
+    has_resident_experts: bool = False
+    """MLX cannot read its experts from the files one by one: they are computed at load, as from FP8, or have an adapter."""
 
     @property
     def engine_names(self) -> tuple[str, ...]:
@@ -306,7 +308,7 @@ class ModelCard:
 
 HYBRID_MLX = "mlx-hybrid"
 """MLX in the card of a GGUF file with linear attention. Earlier releases run it only on llama.cpp, and ignore this name."""
-CARD_REVISION = 2
+CARD_REVISION = 3
 """Raise it when stored cards lack something, and say in `models.renewal` which of them are described again."""
 STATE_ELEMENT_BYTES = 4
 """Linear attention and Mamba keep their states in float32 on every device. Convolutions on a GPU need only half of it."""
@@ -357,7 +359,7 @@ def can_drop_drafts(card: ModelCard) -> bool:
 def reads_experts_from_disk(card: ModelCard) -> bool:
     """Whether MLX can keep only some experts of each layer in memory, and read the others from the model's files."""
     has_experts = any(layer.experts > layer.experts_per_token > 0 for layer in card.layers)
-    return has_experts and card.embedder is None and card.on_engine("mlx") is not None
+    return has_experts and not card.has_resident_experts and card.embedder is None and "mlx" in card.engine_names
 
 
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:

@@ -29,16 +29,23 @@ import mlx.core as mx
 from mlx import nn
 from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import make_prompt_cache
-from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
-from meshinfer.base.errors import CorruptModel
+from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import KIB
+from meshinfer.engine.mlx.expert_places import expert_modules, is_stack
 from meshinfer.engine.mlx.gguf.layers import BlockLayer
 from meshinfer.engine.mlx.gguf.weights import rope_arrays
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.kv_format import knows_formats
-from meshinfer.engine.mlx.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
+from meshinfer.engine.mlx.loader import (
+    experts_of,
+    names_by_layer,
+    open_model,
+    parameters_of,
+    parameters_read_by,
+    vocabulary_of,
+)
 from meshinfer.engine.mlx.mtp_layers import HeadLayers, open_head
 from meshinfer.engine.mlx.recurrences import Recurrences
 from meshinfer.engine.mlx.stage import Stage, state_of
@@ -105,8 +112,10 @@ def describe_with_uses(
     files = checked_weight_files(directory)
     if str(read_json(directory / CONFIG).get("model_type")) in SEPARATE_HEADS:
         return _separate_head_card(directory, model_id, digest or digest_of(directory, files)), {}
-    with recorded_tensors() as tensors:
+    as_stored: dict[FileTensor, mx.array] = {}
+    with recorded_tensors(as_stored) as tensors:
         model, config = open_model(directory)
+    has_resident_experts = _has_resident_experts(directory, model, as_stored)
     structure = Structure.probe(model)
     shares = _shares(model, structure)
     more = _conversions(model) if BLOCKS in config else {}
@@ -153,6 +162,7 @@ def describe_with_uses(
         mixes_engines=bool(gguf)
         and ADAPTER not in config
         and read_model_header(gguf, vocabulary=False).architecture in MIXING,
+        has_resident_experts=has_resident_experts,
     )
     divided = _divided_tensors(model, tensors, card.tensor_degrees)
     sizes = (tensors[tensor].nbytes for tensor in divided if uses[tensor] >= 0)
@@ -161,6 +171,14 @@ def describe_with_uses(
         for tensor, use in uses.items()
     }
     return replace(card, row_divided_bytes=sum(sizes)), known
+
+
+def _has_resident_experts(directory: Path, model: nn.Module, as_stored: Mapping[FileTensor, mx.array]) -> bool:
+    try:
+        experts_of(directory, model, as_stored, slice(None))
+    except BadInput:
+        return True
+    return False
 
 
 def _divided_tensors(
@@ -454,6 +472,7 @@ def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, i
     """The work of one layer. `visited` is the number of experts per token from the config; 0: not given."""
     elements = experts = chosen = 0
     of_experts: list[mx.array] = []
+    routed = {id(each) for module in expert_modules(layer) for each in module.modules() if is_stack(each)}
     for module in layer.modules():
         if "weight" not in module or (weight := module["weight"]).ndim < 2:
             continue  # norms and biases are a thousandth of the work
@@ -463,8 +482,7 @@ def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, i
             count = module.weight_count
         else:  # packed weights have one scale per group of elements
             count = module["scales"].size * module.group_size if "scales" in module else weight.size
-        # mlx-vlm has classes of its own with these names.
-        if isinstance(module, SwitchLinear | QuantizedSwitchLinear) or type(module).__name__.endswith("SwitchLinear"):
+        if id(module) in routed:
             experts = int(weight.shape[0])
             # Unknown number of experts per token: assume all, so that the prediction is too slow rather than too fast.
             chosen = min(visited or experts, experts)

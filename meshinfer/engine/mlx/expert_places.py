@@ -82,6 +82,9 @@ class ByteView:
 
     def part(self, index: int, parts: int) -> ByteView:
         """One of equal, consecutive parts."""
+        if len(self.runs) == 1:  # the usual case, in a tenth of the time
+            size = self.runs[0][0] // parts
+            return ByteView(self.tensor, self.offset + index * size, ((size, 1),))
         first, rest = self.axes([parts])
         skipped = 0
         for count, stride in reversed(first):
@@ -113,12 +116,11 @@ ExpertPlaces = dict[str, dict[str, StoredArray]]
 
 def expert_modules(layer: nn.Module) -> Iterator[nn.Module]:
     """The modules of a layer that are MLPs of routed experts. DeepSeek-V4.1 also has a single stack in its attention."""
-    return (each for each in layer.modules() if sum(map(_is_stack, each.values())) > 1)
+    return (each for each in layer.modules() if sum(map(is_stack, each.values())) > 1)
 
 
-def _is_stack(child: Any) -> bool:
-    child = child.get("linear", child) if isinstance(child, nn.Module) else child  # with LoRA
-    # mlx-vlm has classes of its own with these names.
+def is_stack(child: Any) -> bool:
+    """Whether it is a module with a matrix for each expert. mlx-vlm and LoRA have classes of their own with such names."""
     return any(each.__name__.endswith("SwitchLinear") for each in type(child).__mro__)
 
 
@@ -136,6 +138,8 @@ def find_experts(
     """
     own = {id(module) for layer in layers_of(model)[layers] for module in expert_modules(layer)}
     modules = {path: module for path, module in model.named_modules() if id(module) in own}
+    if not modules:
+        return {}
     if any(type(each).__module__ in _BYPASSING for layer in layers_of(model) for each in layer.modules()):
         raise _refusal("its code bypasses their module")
     for module in modules.values():
@@ -145,7 +149,7 @@ def find_experts(
             raise _refusal("they have an adapter, or parameters besides their matrices")
     wanted = {(path, name): array for path, module in modules.items() for name, array in _parameters(module).items()}
     stored: dict[FileTensor, StoredArray] = {}
-    for file in {file for file, _ in tensors} if wanted else ():
+    for file in {file for file, _ in tensors}:
         for name, begin, end in tensor_places(directory / file):
             if (file, name) in tensors:
                 view = ByteView((file, name), begin, ((end - begin, 1),))
