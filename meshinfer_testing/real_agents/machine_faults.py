@@ -117,7 +117,7 @@ def kill_for_memory(pid: int) -> int:
     Raises:
         NotHereError: no memory control group can be created here.
     """
-    group, limit = _group()
+    group, limit = memory_group()
     try:
         limit.write_text(str(GROUP_BYTES), encoding="utf-8")
         Path(f"/proc/{pid}/oom_score_adj").write_text(str(_FIRST_TO_GO), encoding="utf-8")
@@ -142,14 +142,14 @@ def kill_for_memory(pid: int) -> int:
 def kills_for_memory_work() -> bool:
     """Whether `kill_for_memory` works here."""
     try:
-        group, _ = _group()
+        group, _ = memory_group()
     except NotHereError:
         return False
     group.rmdir()
     return True
 
 
-def _group() -> tuple[Path, Path]:
+def memory_group() -> tuple[Path, Path]:
     """Create a control group, and return it with its limit file."""
     if sys.platform == "linux" and os.geteuid() == 0:
         for root, name in ROOTS:

@@ -179,7 +179,18 @@ def random_model(path: Path, kind: str) -> Path:
     return half.rename(path)
 
 
-def add_random_matrix(writer: Any, name: str, rows: int, columns: int, kind: str, stack: tuple[int, ...] = ()) -> None:
+def add_random_matrix(
+    writer: Any,
+    name: str,
+    rows: int,
+    columns: int,
+    kind: str,
+    stack: tuple[int, ...] = (),
+    *,
+    scale: float = 1e-4,
+    centred: bool = False,
+) -> None:
+    """`scale` is that of each block. Weights of Q4_K have a positive mean unless they are `centred`."""
     import gguf  # noqa: PLC0415 - only needed once
 
     number = gguf.GGMLQuantizationType[kind]
@@ -193,8 +204,10 @@ def add_random_matrix(writer: Any, name: str, rows: int, columns: int, kind: str
     def tofile(file: IO[bytes]) -> None:
         blocks = random.integers(0, 256, (*stack, rows, columns // per_block, block_bytes), dtype=np.uint8)
         begin = block_bytes - 2 if kind == "Q6_K" else 0
-        scales = np.full(SCALES.get(kind, 1), 1e-4, np.float16).view(np.uint8)
-        blocks[..., begin : begin + len(scales)] = scales
+        scales = np.full(SCALES.get(kind, 1), scale, np.float16)
+        if centred and kind == "Q4_K":
+            scales[1] *= 7.5  # the scale of the minima; four random bits have this mean
+        blocks[..., begin : begin + scales.nbytes] = scales.view(np.uint8)
         file.write(blocks.data)
 
     # A lazy tensor, so that a file may be larger than the RAM.

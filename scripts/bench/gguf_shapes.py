@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,8 @@ class Shape:
     """Of linear attention. 0: it has none."""
     context_tokens: int = 32768
     hidden: int = HIDDEN
+    routes_evenly: bool = False
+    """Centred weights and a large embedding, so that the token decides the routing. Otherwise all tokens share their experts."""
 
 
 HYBRID_MOE = Shape(
@@ -75,7 +78,8 @@ def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
         writer.add_rope_dimension_sections([11, 11, 10, 0])
     writer.add_layer_norm_rms_eps(1e-6)
     usual, finer = TYPES[kind]
-    add_random_matrix(writer, "token_embd.weight", vocabulary, shape.hidden, usual)
+    embedding: dict[str, Any] = {"scale": 0.1, "centred": True} if shape.routes_evenly else {}
+    add_random_matrix(writer, "token_embd.weight", vocabulary, shape.hidden, usual, **embedding)
     add_random_matrix(writer, "output.weight", vocabulary, shape.hidden, finer)
     writer.add_tensor("output_norm.weight", np.ones(shape.hidden, np.float32))
     for layer in range(shape.layers):
@@ -112,6 +116,7 @@ def _sizes(shape: Shape) -> dict[str, int]:
 
 def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) -> None:
     is_hybrid, is_moe = bool(shape.value_heads), bool(shape.experts)
+    add_matrix = partial(add_random_matrix, writer, centred=shape.routes_evenly)
     queries, linear = shape.heads * shape.head_width, shape.value_heads * LINEAR_WIDTH
     qkv = 2 * LINEAR_HEADS * LINEAR_WIDTH + linear
     ones: dict[str, Any] = dict.fromkeys(
@@ -132,16 +137,16 @@ def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) ->
         if is_hybrid or is_moe:
             ones |= dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), shape.head_width)
     for name, size in matrices.items():
-        add_random_matrix(writer, f"blk.{layer}.{name}.weight", *size, finer if name == "attn_v" else usual)
+        add_matrix(f"blk.{layer}.{name}.weight", *size, finer if name == "attn_v" else usual)
     for name, size in {
         "gate": (shape.inner, shape.hidden),
         "up": (shape.inner, shape.hidden),
         "down": (shape.hidden, shape.inner),
     }.items():
         tensor = f"blk.{layer}.ffn_{name}{'_exps' if is_moe else ''}.weight"
-        add_random_matrix(writer, tensor, *size, finer if name == "down" else usual, (shape.experts,) if is_moe else ())
+        add_matrix(tensor, *size, finer if name == "down" else usual, (shape.experts,) if is_moe else ())
         if is_moe and is_hybrid:
-            add_random_matrix(writer, tensor.replace("_exps", "_shexp"), *size, finer if name == "down" else usual)
+            add_matrix(tensor.replace("_exps", "_shexp"), *size, finer if name == "down" else usual)
             ones["ffn_gate_inp_shexp.weight"] = shape.hidden
     if is_moe:
         router = np.random.default_rng(layer).normal(0, 0.02, (shape.experts, shape.hidden))

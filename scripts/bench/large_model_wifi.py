@@ -25,7 +25,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
 from meshinfer_testing.real_agents.stream_client import Question
 from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
-from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
+from scripts.bench.gguf_shapes import HYBRID_MOE, Shape, write_gguf
 from scripts.bench.tables import header, note, row, spread
 
 MODEL = ModelId("bench/hybrid-moe")
@@ -43,7 +43,8 @@ def on_wifi(directory: Path, layers: int, memory_bytes: int, mbit: float, prompt
     """Print the table. The model and the agents' logs stay in `directory`."""
     if why := WifiLaptops.why_not():
         raise SystemExit(why)
-    store, homes = _stored(directory.absolute(), layers), directory.absolute() / "wifi-laptops"
+    store = stored(directory.absolute() / f"hybrid-moe-{layers}", replace(HYBRID_MOE, layers=layers))
+    homes = directory.absolute() / "wifi-laptops"
     shutil.rmtree(homes, ignore_errors=True)
     homes.mkdir()
     with WifiLaptops(homes, Radio(mbit * 1e6)) as wifi:
@@ -64,12 +65,13 @@ def on_wifi(directory: Path, layers: int, memory_bytes: int, mbit: float, prompt
                 shutil.rmtree(agent.home)
 
 
-def _stored(directory: Path, layers: int) -> ModelStore:
-    store = ModelStore(directory / f"hybrid-moe-{layers}")
+def stored(root: Path, shape: Shape) -> ModelStore:
+    """A store with `MODEL` in this shape. The first call makes it."""
+    store = ModelStore(root)
     if store.info(MODEL) is None:
         note("making the model")
-        directory.mkdir(parents=True, exist_ok=True)
-        file = write_gguf(directory / "hybrid-moe.gguf", replace(HYBRID_MOE, layers=layers))
+        root.parent.mkdir(parents=True, exist_ok=True)
+        file = write_gguf(root.parent / "hybrid-moe.gguf", shape)
         pull(str(file), store, lambda _: None, MODEL)
         file.unlink()
     return store
