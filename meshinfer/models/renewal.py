@@ -88,6 +88,16 @@ def _may_misjudge_experts(directory: Path, card: ModelCard) -> bool:
     return not is_converted or ADAPTER in config or bool(card.extra) or card.model_type == "deepseek_v41"
 
 
+def _with_resident_experts(directory: Path, card: ModelCard) -> ModelCard:
+    """`card` with `has_resident_experts` as its config suggests. This is for parts, which are not described again."""
+    if not _may_misjudge_experts(directory, card):
+        return card
+    config = read_json(directory / CONFIG)
+    method = (config.get("quantization_config") or {}).get("quant_method", "mxfp4")
+    is_computed = "quantization" not in config and method != "mxfp4"
+    return replace(card, has_resident_experts=is_computed or ADAPTER in config or card.model_type.startswith("inkling"))
+
+
 def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:
     if card.model_type not in VISION_FAMILIES or card.embedder:
         return None
@@ -105,12 +115,13 @@ def _with_gguf_head(directory: Path, card: ModelCard) -> ModelCard:
 
 
 def renew_parts(parts: PartStore) -> None:
-    """Add vision encoders and GGUF heads to the cards of `parts`. Each part has the configs and headers that this takes. Blocks."""
+    """Add to the cards of `parts` what their configs and headers tell, such as vision encoders and GGUF heads. Blocks."""
     for part in parts.all():
         try:
             if part.info.card.vision is None and (vision := _vision_of(part.files, part.info.card)):
                 parts.replace_card(part, replace(part.info.card, vision=vision))
-            if (card := _with_gguf_head(part.files, part.info.card)) != part.info.card:
+            card = _with_resident_experts(part.files, _with_gguf_head(part.files, part.info.card))
+            if card != part.info.card:
                 parts.replace_card(part, card)
         except (MeshinferError, OSError) as error:
             log.warning("the description of a part of %s cannot be updated: %s", part.info.card.model_id, error)

@@ -34,6 +34,8 @@ from meshinfer.engine.mlx.structure import override_call
 
 _WAVE_EXPERTS = 8
 """Raising it takes more `EXPERT_READ_BUFFERS` where experts are converted, and a chunk evicts more recent experts."""
+_PENDING_CHOICES = 256
+"""A result of up to this many chosen experts stays lazy, which saves a wait. It is then held until the next layer's experts run."""
 _COMBINED = "weights", "shared", "residual"
 """mlx-vlm's module also combines its experts' outputs, with these arguments."""
 
@@ -87,7 +89,9 @@ class _Slots:
 
     def __init__(self, cache: ExpertCache, module: nn.Module, stored: Mapping[str, StoredArray], slots: int) -> None:
         self.hits = self.misses = 0
-        self._cache, self._module, self._stored = cache, module, stored
+        self._cache, self._stored = cache, stored
+        self._module: Any = module
+        """After `install`: a copy of it, whose parameters are the slots."""
         self._types = {name: _parameter(module, name).dtype for name in stored}
         self._blocks = {name: each.mode for name, each in module.items() if isinstance(each, BlockLayer)}
         experts = next(iter(stored.values())).shape[0]
@@ -115,7 +119,11 @@ class _Slots:
         for name in stacks:  # code that bypassed the call would take slots for experts
             del module[name]
             vars(module).pop(name, None)
-        override_call(module, lambda _, *arguments, **options: self._call(*arguments, **options))
+
+        def call(_module: nn.Module, *arguments: Any, **options: Any) -> mx.array:
+            return self._call(*arguments, **options)
+
+        override_call(module, call)
         return slots
 
     def _call(self, x: mx.array, indices: mx.array, *further: Any, **options: Any) -> mx.array:
@@ -143,7 +151,10 @@ class _Slots:
                 hits, misses = hits + read, misses[len(read) :]
         slots = mx.array(self._slot_of[chosen].astype(np.uint32).reshape(indices.shape))
         result = self._module(x, slots, *further, **options)
-        cache.pending = [copy.copy(result)]
+        if chosen.size <= _PENDING_CHOICES:
+            cache.pending = [copy.copy(result)]
+        else:
+            mx.eval(result)
         return result
 
     def _in_waves(

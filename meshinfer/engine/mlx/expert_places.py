@@ -189,7 +189,7 @@ def _traced(
 
     records: list[Any] = []
     contiguous: Any = mx.contiguous
-    mx.contiguous = lambda array, *_, **__: array  # MLX cannot export it
+    mx.contiguous = _unchanged  # MLX cannot export it
     try:
         mx.export_function(records.append, parameters, *(tensors[tensor] for tensor in inputs))
     except (ValueError, RuntimeError, MeshinferError) as error:
@@ -210,6 +210,10 @@ def _traced(
     return [arrays[name] for name, _, _ in ends["outputs"]["outputs"]]
 
 
+def _unchanged(array: mx.array, *_arguments: Any, **_options: Any) -> mx.array:
+    return array
+
+
 def _applied(
     operation: str, arguments: Sequence[Any], inputs: Sequence[StoredArray], shapes: Sequence[tuple[int, ...]]
 ) -> list[StoredArray]:
@@ -217,7 +221,7 @@ def _applied(
     first, shape = inputs[0], shapes[0]
     if operation in _RESHAPES and shape and shape[0] % len(first.parts) == 0:
         return [replace(first, shape=shape)]
-    if operation == "Concatenate" and arguments[0] == 0 and len({(one.shape, len(one.parts)) for one in inputs}) == 1:
+    if operation == "Concatenate" and not arguments[0] and len({(one.shape, len(one.parts)) for one in inputs}) == 1:
         return [StoredArray(shape, tuple(part for each in inputs for part in each.parts))]
     if operation == "Transpose" and (len(first.parts) == 1 or arguments[0][0] == 0):
         return [first.changed(shape, lambda part, axes: part.with_axes([axes[at] for at in (*arguments[0], -1)]))]
