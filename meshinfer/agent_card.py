@@ -72,6 +72,8 @@ def first_card(
         salts_cache=True,
         runs_hybrid_gguf=True,
         translates_gguf=True,
+        fails_over_to_disk=settings.failover_to_disk,
+        disk_total_bytes=parts.disk_bytes(),
         helps=() if settings.shared_prefill else None,
         idle_ram_bytes=_offered_ram_bytes(settings) if machine.is_discrete else 0,
         load=0.0,

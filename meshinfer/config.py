@@ -457,6 +457,8 @@ class Settings:
     which is most of the pause when a repair has to load layers elsewhere."""
     standby: bool = field(default=True, kw_only=True)
     """Keep the layers that this node would take over from another loaded, while their memory is idle and it is not on battery."""
+    failover_to_disk: bool = field(default=True, kw_only=True)
+    """When a lost laptop's memory is missing, let a mixture of experts continue with its experts read from this node's disk."""
     shared_prefill: bool = field(default=True, kw_only=True)
     """Let idle nodes compute some layers of long prompts. If off, this node neither helps nor gets help."""
     load_stall_seconds: float = _setting(60.0, minimum=0.001)

@@ -27,6 +27,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import shutil
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -303,6 +304,11 @@ class ModelPart:
         with disk_errors(self.root):
             write_atomically(self.root / "pulled", bits_of(numbers, len(self.index.pieces)), make_directory=False)
 
+    @property
+    def is_share(self) -> bool:
+        """Whether `claim` has recorded a piece."""
+        return any(_read_or_empty(self.root / "pulled"))
+
     def _pulled(self) -> frozenset[int]:
         """Earlier releases kept no record, so all of their pieces count."""
         path = self.root / "pulled"
@@ -380,7 +386,7 @@ class PartStore:
     def announced_parts(self) -> tuple[HeldPart, ...]:
         """What this node announces. Parts without a complete layer are left out."""
         found = [
-            HeldPart(card.model_id, card.digest, layers, part.size_bytes, part.model_bytes)
+            HeldPart(card.model_id, card.digest, layers, part.size_bytes, part.model_bytes, is_share=part.is_share)
             for part, card in ((part, part.info.card) for part in self.all())
             if (layers := part.layers())
         ]
@@ -451,10 +457,19 @@ class PartStore:
         """Disk space that `evict_to_fit` can provide."""
         unused = sum(part.size_bytes for part in self.all() if part.info.card.digest not in in_use)
         try:
-            exists = next(place for place in (self.root, *self.root.parents) if place.exists())
-            return 0 if self._directory.is_missing() else free_for_models(exists) + unused
+            return 0 if self._directory.is_missing() else free_for_models(self._nearest()) + unused
         except OSError:
             return 0
+
+    def disk_bytes(self) -> int:
+        """The size of the disk. 0 if it does not respond."""
+        try:
+            return shutil.disk_usage(self._nearest()).total
+        except OSError:
+            return 0
+
+    def _nearest(self) -> Path:
+        return next(place for place in (self.root, *self.root.parents) if place.exists())
 
     def evict_to_fit(self, need_bytes: int, what: str, in_use: Collection[str]) -> None:
         """Delete parts that were not used for the longest time until the disk has `need_bytes` free.

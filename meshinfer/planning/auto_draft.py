@@ -83,7 +83,7 @@ def takes_auto_draft(placement: Placement, topology: Topology) -> bool:
     nodes = map(topology.by_id.get, placement.node_ids)
     # A runner in a group of MLX would have to load again to give it up.
     is_open = not (placement.draft or placement.mtp or placement.embedder) and placement.channel == DIRECT
-    return is_open and all(node and node.speculates for node in nodes)
+    return is_open and not placement.shuns_drafts and all(node and node.speculates for node in nodes)
 
 
 def priced(query: PlanQuery, placement: Placement, draft: ModelCard) -> AutoDraft | None:

@@ -17,7 +17,7 @@ from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.planning.snapshots import USUAL_SNAPSHOTS, with_snapshots
-from meshinfer.planning.stage_speeds import llama_stage
+from meshinfer.planning.stage_speeds import llama_stage, mlx_runs
 from meshinfer.planning.work import model_work
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement
@@ -38,7 +38,7 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
         if placement.engine_of(seat) == LLAMA_ENGINE:
             stage = llama_stage(node, card, placement, seat).speed
         else:
-            stage = StageSpeed(seat.start, seat.end, (node_rates(node, card).layers,))
+            stage = StageSpeed(seat.start, seat.end, (node_rates(node, card).layers,), runs=mlx_runs(node, card, seat))
         work = stage.work or model_work(card, node.arithmetic)
         double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))
         times.append((double, single))

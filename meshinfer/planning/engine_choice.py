@@ -107,7 +107,7 @@ def with_disk_advice(
     prefill_chunk_tokens: int,
 ) -> Preview:
     """The refusal of a mixture of experts, with the advice to leave experts on the disk if it would then fit on `nodes`."""
-    if refused.refusals[0].constraint not in {"memory", "cut"} or constraints.engine == DEFAULT_ENGINE:
+    if refused.refusals[0].constraint not in {"memory", "cut"}:
         return refused
     kv_format = DEFAULT_KV_FORMAT if constraints.kv_cache in ("", "auto") else constraints.kv_cache
     terms = prefill_chunk_tokens, kv_format, replace(constraints, disk_experts="now")
@@ -123,7 +123,7 @@ def with_disk_advice(
         replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
         for node in staying
     ]
-    if lacking and fits_on(installed):
+    if lacking and constraints.engine != DEFAULT_ENGINE and fits_on(installed):
         return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking))
     return refused
 

@@ -28,7 +28,8 @@ def runs_on(topology: Topology, placement: Placement, seat: Seat) -> str:
     """A seat's engine and devices: `llama.cpp on RTX 3060, experts of 30 layers in RAM`."""
     node, engine = topology.by_id.get(seat.node_id), placement.engine_of(seat)
     if engine != LLAMA_ENGINE:
-        return f"{engine_title(engine)} on {node.accelerator}" if node else engine_title(engine)
+        apart = ", experts on the disk" if seat.offload.expert_slots else ""
+        return (f"{engine_title(engine)} on {node.accelerator}" if node else engine_title(engine)) + apart
     devices, experts = Counter[str](), Counter[str]()
     for run in layer_runs(seat.start, seat.end, seat.offload):
         devices[run.device_id] += run.end - run.start

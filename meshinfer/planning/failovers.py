@@ -9,23 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import astuple, replace
-from functools import reduce
 from math import fsum
 
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.disk_experts import lacking_memory
+from meshinfer.planning.disk_repair import silent_wait_seconds
 from meshinfer.planning.downloads import fetches
+from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.losses import PlacedModel
 from meshinfer.planning.measured import UNMEASURED_DISK
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.planning.plan import Failover, NodeLoss, PauseTerms, SeatBackup
-from meshinfer.planning.planner import plan
+from meshinfer.planning.plan import DiskFailover, Failover, NodeLoss, PauseTerms, Plan, SeatBackup
+from meshinfer.planning.planner import plan, predict_placement
 from meshinfer.planning.repair import repairs, with_warm_seats
-from meshinfer.planning.replicas import backup_node, backup_report, uses_blocks
+from meshinfer.planning.replicas import announced_backups, backup_node, backup_report, uses_blocks
 from meshinfer.planning.restore import prefill_seconds, transfer_seconds
+from meshinfer.planning.settling import LEAST_GAIN
 from meshinfer.planning.stored_layers import stores_seat
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat
 
@@ -51,17 +53,17 @@ def failovers(
         return
     fatal = {loss.node_id for loss in losses if any(each.instance_id == instance_id for each in loss.instances)}
     for node_id in old.node_ids:
-        if node_id in fatal:
-            yield _unrepaired(placed, topology, [node_id])
-        else:
-            yield failover_without(placed, topology, [node_id], prefill_chunk_tokens)
+        terms = placed, topology, [node_id], prefill_chunk_tokens
+        found = _unrepaired(placed, topology, [node_id]) if node_id in fatal else failover_without(*terms)
+        is_short = found.pause_seconds is None or found.shrinks_cache
+        yield (is_short and node_id not in fatal and _from_disk(*terms)) or found
 
 
 def failover_without(placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> Failover:
-    """The failover after the loss of these nodes together. `topology` still has them."""
+    """The failover in memory after the loss of these nodes together. `topology` still has them."""
     failover, evictable = _unrepaired(placed, topology, lost), dict(placed.evictable)
 
-    def repair(evicted: Iterable[InstanceId], *, is_last_resort: bool) -> tuple[Placement, Topology] | None:
+    def repair(evicted: Collection[InstanceId], *, is_last_resort: bool) -> tuple[Placement, Topology] | None:
         left = _without(placed, lost, evicted, topology, chunk_tokens)
         if is_last_resort:
             found = plan(left, placed.card, *placed.last_resort, may_fetch=True, prefill_chunk_tokens=chunk_tokens)
@@ -86,6 +88,66 @@ def failover_without(placed: PlacedModel, topology: Topology, lost: Collection[N
                 keeps_seats=all(seat in new.seats for seat in placed.placement.seats if seat.node_id in left.by_id),
             )
     return failover
+
+
+def disk_repair(
+    placed: PlacedModel,
+    topology: Topology,
+    lost: Collection[NodeId],
+    tokens: int,
+    chunk_tokens: int,
+    *,
+    images: bool = False,
+    unfit: Collection[NodeId] = (),
+) -> Plan | str:
+    """The repair from a disk for a conversation of `tokens`, or why there is none. Empty if one in memory goes first."""
+    evicting = replace(placed.disk_repair(topology, lost, chunk_tokens), images=images, unfit=unfit)
+    if evicting.fits_memory(tokens, keeps_blocks=True):
+        return ""
+    if isinstance(found := evicting.best(tokens), str):
+        return found
+    if not evicting.beats_memory(found, tokens):
+        return ""
+    if placed.evictable:
+        left = replace(placed, evictable=()).remaining(topology, lost)
+        sparing = replace(evicting, left=left).best(tokens)
+        if isinstance(sparing, Plan) and sparing.objective_seconds < LEAST_GAIN * found.objective_seconds:
+            return sparing
+    return found
+
+
+def disk_pause(placed: PlacedModel, plan: Plan, topology: Topology, lost: Collection[NodeId], tokens: int) -> float:
+    """The pause of `disk_repair` once the nodes are lost. Replicas are no longer reported then, but their backups still are."""
+    failover, old = _unrepaired(placed, topology, lost), placed.placement
+
+    def with_replica(each: SeatBackup) -> SeatBackup:
+        reports = announced_backups(old, old.seats[each.seat_index], topology.nodes)
+        holder = next((node for node, report in reports.items() if report.uses_blocks and not report.is_futile), None)
+        return replace(each, backup_node_id=holder, has_replica=holder is not None)
+
+    failover = replace(failover, seats=tuple(map(with_replica, failover.seats)), tokens=min(failover.tokens, tokens))
+    return _predicted(failover, placed, plan.placement, topology, placed.remaining(topology, lost)).pause_seconds or 0.0
+
+
+def _from_disk(placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> Failover | None:
+    failover, search = _unrepaired(placed, topology, lost), placed.disk_repair(topology, lost, chunk_tokens)
+    if not (longest := search.longest_tokens()):
+        return None
+    tokens = min(max(1, failover.tokens), longest)
+    if isinstance(plan := disk_repair(placed, topology, lost, tokens, chunk_tokens), str):
+        return None
+    found = _predicted(
+        replace(failover, tokens=min(failover.tokens, tokens)), placed, plan.placement, topology, search.left
+    )
+    spared = replace(placed, evictable=()).remaining(topology, lost)
+    evicts = lacking_memory(placed.card, plan.placement, spared.nodes, chunk_tokens)
+    holders = {seat.instance_id for node in evicts for seat in topology.by_id[node].seats}
+    wait_seconds = silent_wait_seconds(found.pause_seconds or 0.0)
+    return replace(
+        found,
+        evicts=tuple(sorted({model_id for instance_id, model_id in placed.evictable if instance_id in holders})),
+        from_disk=DiskFailover(longest, wait_seconds),
+    )
 
 
 def _unrepaired(placed: PlacedModel, topology: Topology, lost: Collection[NodeId]) -> Failover:
@@ -120,16 +182,16 @@ def _context_tokens(placement: Placement, topology: Topology) -> int:
 
 
 def _without(
-    placed: PlacedModel, lost: Collection[NodeId], evicted: Iterable[InstanceId], topology: Topology, chunk_tokens: int
+    placed: PlacedModel,
+    lost: Collection[NodeId],
+    evicted: Collection[InstanceId],
+    topology: Topology,
+    chunk_tokens: int,
 ) -> Topology:
-    """What a repair would see. The nodes of a machine's further GPUs are lost with their main node."""
-    freed = [placed.instance_id or "", *evicted]
-    cards = (
-        reduce(NodeCard.with_freed, freed, card)
-        for card in topology.nodes
-        if {card.node_id, card.main_node_id}.isdisjoint(lost) and not card.takes_nothing
-    )
-    return with_warm_seats(placed.placement, (), Topology.of(cards, topology.links), placed.card, chunk_tokens)
+    """What a repair in memory would see."""
+    evictable = tuple(each for each in placed.evictable if each[0] in evicted)
+    left = replace(placed, evictable=evictable).remaining(topology, lost)
+    return with_warm_seats(placed.placement, (), left, placed.card, chunk_tokens)
 
 
 def _repair(placed: PlacedModel, left: Topology, backups: Iterable[SeatBackup], chunk_tokens: int) -> Placement | None:
@@ -185,9 +247,10 @@ def _predicted(failover: Failover, placed: PlacedModel, new: Placement, before: 
     )
     lost = [old.seats[index] for index in backups]
     takers = tuple(dict.fromkeys(seat.node_id for seat in changed if any(_overlap(each, seat) for each in lost)))
-    return replace(
-        failover, pause_seconds=fsum(astuple(terms)), terms=terms, recomputed_tokens=recomputed, taken_by=takers
-    )
+    workload = Workload(new.context_tokens, new.concurrency, cached_tokens=tokens)
+    rate = predict_placement(new, left, card, workload).tokens_per_second_alone if is_measured(left, new) else 0.0
+    failover = replace(failover, recomputed_tokens=recomputed, taken_by=takers, tokens_per_second=rate)
+    return replace(failover, pause_seconds=fsum(astuple(terms)), terms=terms)
 
 
 def _overlap(one: Seat, other: Seat) -> range:
@@ -212,5 +275,7 @@ def _load_seconds(placed: PlacedModel, seat: Seat, topology: Topology) -> float:
     reports = (each for each in node.backups or () if each.instance_id == placed.instance_id)
     if any(each.standby == seat and each.is_loaded for each in reports):
         return 0.0
-    weight_bytes = placed.card.weight_bytes(seat.start, seat.end, node.arithmetic) // seat.ranks
+    layers = placed.card.layers[seat.start : seat.start + seat.offload.disk_expert_layers]
+    unread = sum(layer.experts * layer.expert.resident(node.arithmetic) for layer in layers)
+    weight_bytes = max(0, placed.card.weight_bytes(seat.start, seat.end, node.arithmetic) - unread) // seat.ranks
     return START_SECONDS + weight_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)

@@ -16,6 +16,7 @@ A load never gives up one that a user has named; an instance that grows or is re
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,19 +25,22 @@ from typing import TypeVar, get_args
 from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
 from meshinfer.planning.chunks import LARGEST_CHUNK_TOKENS, uploads_experts, with_fitting_chunk, with_usual_chunk
 from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.disk_experts import slot_counts
 from meshinfer.planning.engine_choice import best_engines, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, combinations, engines_of, on_engines
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
 from meshinfer.planning.mtp import is_head_worth_it, with_head
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
+from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.snapshots import USUAL_SNAPSHOTS, with_snapshots
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
 
 T = TypeVar("T")
 Search = Callable[[PlanQuery], Preview]
@@ -187,13 +191,29 @@ def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:
     card, constraints = query.card, query.constraints
     is_permitted = constraints.disk_experts == "now"
     in_memory = search(query.constrained(disk_experts="last") if is_permitted else query)
-    if in_memory.plans or LLAMA_ENGINE not in engines_of(card) or not any(layer.experts for layer in card.layers):
+    slots = slot_counts(card, query.topology.nodes)
+    if in_memory.plans or not (slots or (LLAMA_ENGINE in engines_of(card) and any(it.experts for it in card.layers))):
         return in_memory
-    if is_permitted and (on_disk := search(query)).plans:
-        return on_disk
+    if is_permitted:
+        pipelines = replace(query, card=replace(card, tensor_degrees=()))
+        for count in dict.fromkeys([_most_slots(query, slots), slots[0]] if slots else [0]):
+            if (on_disk := search(replace(pipelines, expert_slots=count))).plans:
+                return on_disk
     return with_disk_advice(
         in_memory, query.topology, query.allowed_nodes, card, query.workload, constraints, query.prefill_chunk_tokens
     )
+
+
+def _most_slots(query: PlanQuery, slots: range) -> int:
+    """The most that fit into all nodes together. With fewer, a search would leave some nodes' memory unused."""
+    staying = (node for node in query.allowed_nodes if not node.takes_nothing)
+    nodes = sorted(staying, key=lambda node: (-node.memory_free_bytes, node.node_id))
+    wanted = query.constraints.kv_cache
+    kv_format = DEFAULT_KV_FORMAT if wanted in ("", "auto") else wanted
+    pool = query.workload.context_tokens, query.workload.concurrency
+    terms = nodes, query.prefill_chunk_tokens, kv_format, replace(query.constraints, engine=DEFAULT_ENGINE)
+    count = bisect_left(slots, True, key=lambda each: not fits_in_order(query.card, *pool, *terms, each))
+    return slots[max(0, count - 1)]
 
 
 def _permit_disk_experts(constraints: Constraints) -> Constraints:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from functools import reduce
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_bytes
+from meshinfer.planning.disk_repair import DiskRepair
 from meshinfer.planning.downloads import as_if_everywhere
 from meshinfer.planning.engines import free_for
 from meshinfer.planning.fallbacks import with_last_resorts
@@ -43,6 +44,20 @@ class PlacedModel:
         disk_experts = "last" if old.allows_disk_experts else ""
         constraints = Constraints(kv_cache=old.kv_cache, engine=old.forced_engine, disk_experts=disk_experts)
         return Workload(context_tokens, 1, objective="fit"), with_last_resorts(constraints)
+
+    def remaining(self, topology: Topology, lost: Collection[NodeId]) -> Topology:
+        """The nodes that stay, with its memory and that of `evictable` free. Further GPUs are lost with their main node."""
+        freed = [self.instance_id or "", *(other for other, _ in self.evictable)]
+        cards = (
+            reduce(NodeCard.with_freed, freed, card)
+            for card in topology.nodes
+            if {card.node_id, card.main_node_id}.isdisjoint(lost) and not card.takes_nothing
+        )
+        return Topology.of(cards, topology.links)
+
+    def disk_repair(self, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> DiskRepair:
+        """The search for a repair from a disk without these nodes."""
+        return DiskRepair(self.placement, replace(self.card, draft=None), self.remaining(topology, lost), chunk_tokens)
 
 
 def losses(
@@ -107,15 +122,7 @@ def _lost(
     """Why an instance could not be placed again without a node; None if it could."""
     card, placement = placed.card, placed.placement
     instance_id = placed.instance_id or ""
-    freed = [instance_id, *(other for other, _ in placed.evictable)]
-    left = Topology.of(
-        (
-            reduce(NodeCard.with_freed, freed, node)
-            for node in topology.nodes
-            if node.node_id != without and not node.takes_nothing
-        ),
-        topology.links,
-    )
+    left = placed.remaining(topology, [without])
     free = sum(free_for(node, card, placement.forced_engine) for node in left.nodes)
     if card.model_id in only_there:
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
@@ -134,6 +141,9 @@ def _lost(
         return LostInstance(instance_id, card.model_id, 0, free, "no other node takes layers")
     if refusal.constraint == "engine":
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")
+    from_disk = "" if card.embedder else placed.disk_repair(topology, [without], chunk).best(workload.context_tokens)
+    if not isinstance(from_disk, str):
+        return None
     if refusal.constraint == "cut" or (card.embedder and refusal.memory):  # one node must hold all of it
         need, free = refusal.memory[0].need_bytes, refusal.memory[0].free_bytes
     else:
@@ -141,4 +151,4 @@ def _lost(
     text = f"it needs {format_bytes(need)}, and {format_bytes(free)} would be free"
     if need <= free:
         text += ", but on no node or split of its layers that fits"
-    return LostInstance(instance_id, card.model_id, need, free, text)
+    return LostInstance(instance_id, card.model_id, need, free, text, from_disk[:512])

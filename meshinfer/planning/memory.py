@@ -34,7 +34,7 @@ from meshinfer.planning.work import recurrence_of
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS, LLAMA_ENGINE, Placement
 
 PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
@@ -111,6 +111,9 @@ def seat_memory(
         parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
         snapshot = _bytes_per_rank(parts, seat.ranks)
     vision_weights, vision_working = vision_bytes(card, arithmetic) if seat.start == 0 else (0, 0)
+    slots = seat.offload.expert_slots
+    on_disk = sum(_disk_bytes(layer, arithmetic, slots) for layer in card.layers[seat.start : seat.end]) if slots else 0
+    weights += _read_buffer_bytes(card, arithmetic, slots) - on_disk
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights + head_weights + vision_weights,
@@ -122,7 +125,18 @@ def seat_memory(
         state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
         snapshot_bytes=placement.snapshots * snapshot,
         kv_format=card.kv_format,
+        disk_bytes=on_disk,
     )
+
+
+def _disk_bytes(layer: LayerCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+    """The experts of a layer that have no slot. Without slots, all are in memory."""
+    size = max(0, layer.experts - expert_slots) * layer.expert.resident(arithmetic) if expert_slots else 0
+    return min(size, layer.weights.resident(arithmetic))
+
+
+def _read_buffer_bytes(card: ModelCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+    return EXPERT_READ_BUFFERS * max(layer.expert.resident(arithmetic) for layer in card.layers) if expert_slots else 0
 
 
 def with_usable(node: NodeCard, change: Callable[[str, int], int]) -> NodeCard:
@@ -368,6 +382,7 @@ class RangeNeeds:
         prefill_chunk_tokens: int,
         ranks: int = 1,
         snapshots: int = 0,
+        expert_slots: int = 0,
     ) -> RangeNeeds:
         """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
         prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
@@ -380,7 +395,7 @@ class RangeNeeds:
                 cache = cache_bytes(
                     card, index, index + 1, context_tokens, concurrency, arithmetic, prefill_chunk_tokens
                 )
-                weights = layer.weights.resident(arithmetic)
+                weights = layer.weights.resident(arithmetic) - _disk_bytes(layer, arithmetic, expert_slots)
                 snapshot = snapshot_bytes(card, index, index + 1, context_tokens * concurrency, arithmetic)
                 bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
@@ -391,7 +406,9 @@ class RangeNeeds:
             first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic) + vision_bytes(card, arithmetic)),
             last_bytes=card.head.resident(arithmetic) + tied + sum(mtp_bytes(card, 0, arithmetic)),
             shared_bytes=tied,
-            everywhere_bytes=card.every_stage.resident(arithmetic) + activations,
+            everywhere_bytes=card.every_stage.resident(arithmetic)
+            + activations
+            + _read_buffer_bytes(card, arithmetic, expert_slots),
             spared_bytes=activations - activation_bytes(*terms, has_only_last_layer=ranks == 1),
         )
 

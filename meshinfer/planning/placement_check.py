@@ -14,13 +14,14 @@ from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.chunks import expected_chunk_tokens, with_best_chunk
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
+from meshinfer.planning.disk_experts import as_if_resident, lacking_memory, with_experts_on_disk
 from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, knows_layers, offers
 from meshinfer.planning.fallbacks import memory_with_encoder, trimmed
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
-from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision, without_mtp
+from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk, with_kv_format, with_vision, without_mtp
 from meshinfer.planning.mtp import with_head
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
@@ -28,7 +29,7 @@ from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
 from meshinfer.planning.problem import Problem, memory_in_turn, slowest_link, strategy_of
 from meshinfer.planning.snapshots import with_snapshots
 from meshinfer.planning.stage_hosts import StageHost
-from meshinfer.planning.stage_speeds import llama_stage
+from meshinfer.planning.stage_speeds import llama_stage, mlx_runs
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
@@ -36,7 +37,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat, largest_format
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Offload, Placement, Seat
+from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Offload, Placement
 
 
 def validate_placement(
@@ -186,6 +187,8 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
             return unable[0]
     if placement.forced_engine and placement.engines != (placement.forced_engine,):
         return refused(f"The placement forces the engine {placement.forced_engine}, but a seat has another.")
+    if any(seat.offload.expert_slots for seat in placement.seats) and (why := _why_no_slots(placement, topology, card)):
+        return refused(why)
     if placement.engines == MLX_ALONE:
         return None
     if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
@@ -200,6 +203,16 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
     seats = (seat for seat in placement.seats if placement.engine_of(seat) == LLAMA_ENGINE)
     reasons = (engine_texts.unusable_devices(topology, topology.by_id[seat.node_id], seat, needs) for seat in seats)
     return next((refused(why) for why in reasons if why), None)
+
+
+def _why_no_slots(placement: Placement, topology: Topology, card: ModelCard) -> str:
+    if not reads_experts_from_disk(card):
+        return f"MLX cannot read the experts of {card.model_id} from the disk."
+    if earlier := [node.node_id for node in topology.nodes if node.fails_over_to_disk is None]:
+        return f"Experts on the disk with MLX need a newer meshinfer on {preview_texts.names(topology, earlier)}."
+    least = max(layer.experts_per_token for layer in card.layers)
+    is_too_few = any(0 < seat.offload.expert_slots < least for seat in placement.seats)
+    return f"A token of {card.model_id} needs {least} expert slots." if is_too_few else ""
 
 
 def _why_no_encoder(placement: Placement, topology: Topology, card: ModelCard) -> tuple[str, str] | None:
@@ -224,12 +237,7 @@ def _with_disk_cost(plan: Plan, topology: Topology, card: ModelCard, workload: W
     """`plan` with `on_disk`, by a comparison with the same experts in RAM."""
     if not any(seat.disk_bytes for seat in plan.memory):
         return plan
-
-    def in_ram(seat: Seat) -> Seat:
-        layers = max(seat.offload.cpu_expert_layers, seat.offload.disk_expert_layers)
-        return replace(seat, offload=Offload(seat.offload.gpus, layers))
-
-    placement = replace(plan.placement, seats=tuple(map(in_ram, plan.placement.seats)))
+    placement = as_if_resident(plan.placement)
     rate = predict_placement(placement, topology, card, workload, chunk_tokens).tokens_per_second_alone
     return replace(plan, on_disk=engine_texts.experts_on_disk(topology, plan, rate))
 
@@ -259,17 +267,21 @@ def predict_placement(
         if len(ranks) > 1:
             inner, assumed = slowest_link([link_rates(topology, a, b) for a, b in permutations(ranks, 2)])
         kv_format = largest_format(node.kv_format_for(placement.kv_format) for node in nodes)
+        rates = tuple(node_rates(node, card) for node in nodes)
+        if seats[0].offload.expert_slots and not nodes[0].disk_read_bytes_per_second:
+            rates = (replace(rates[0], assumed=rates[0].assumed or "speed of the disk not measured"),)
         stages.append(
             StageAt(
                 start=seats[0].start,
                 end=seats[0].end,
                 nodes=tuple(ranks),
-                rates=tuple(node_rates(node, card) for node in nodes),
+                rates=rates,
                 inner=inner,
                 inner_assumed=assumed,
                 sum_seconds=sum_seconds(nodes, placement.channel),
                 in_ring=placement.channel != DIRECT,
                 work=work(max(node.arithmetic for node in nodes), kv_format),
+                runs=mlx_runs(nodes[0], card, seats[0]),
             )
         )
     prefill_chunk_tokens = placement.chunk_tokens or prefill_chunk_tokens
@@ -313,9 +325,12 @@ def exact_only_nodes(topology: Topology) -> str:
 
 def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[int]) -> Plan:
     placement = problem.placement(stages, positions)
-    placement = with_head(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
-    placement = with_snapshots(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
-    placement = with_best_chunk(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
+    terms = problem.nodes, problem.prefill_chunk_tokens
+    if problem.expert_slots and (short := lacking_memory(problem.card, placement, *terms)):
+        placement = with_experts_on_disk(problem.card, placement, *terms, short)
+    else:
+        for with_part in (with_head, with_snapshots, with_best_chunk):
+            placement = with_part(problem.card, placement, *terms)
     memory = memory_in_turn(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     prediction = predict_placement(
         placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens

@@ -143,6 +143,8 @@ class LostInstance:
     free_bytes: Annotated[int, at_least(0)]
     """Memory that the other nodes have free, that of this instance and of evictable ones included."""
     explanation: Annotated[str, sized(0, 512)]
+    not_from_disk: Annotated[str, sized(0, 512)] = ""
+    """Why it could not continue with experts on a disk, as a clause. Empty unless memory is what it lacks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +197,16 @@ class PauseTerms:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskFailover:
+    """How a model would run with experts read from a disk (`planning.disk_repair`)."""
+
+    longest_tokens: int
+    """The longest conversation that would go on."""
+    wait_seconds: float
+    """How long responses wait for a silent node before their pause begins."""
+
+
+@dataclass(frozen=True, slots=True)
 class Failover:
     """What an instance's answers would go through if one of its nodes were lost now."""
 
@@ -216,6 +228,9 @@ class Failover:
     """The model only fits with a smaller KV cache than one context has now: fewer tokens, or 8 bits."""
     keeps_seats: bool = False
     """The other nodes keep their layers."""
+    tokens_per_second: float = 0.0
+    """The decode rate afterwards. 0 while the nodes have not measured their speeds."""
+    from_disk: DiskFailover | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +276,8 @@ def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:
             "free_bytes": seat.free_bytes,
             "shortfall_bytes": seat.shortfall_bytes,
             "summary": f"needs {format_bytes(seat.need_bytes)}, has {format_bytes(seat.free_bytes)} free",
-            **({"pools": [asdict(each) for each in seat.pools], "disk_bytes": seat.disk_bytes} if seat.pools else {}),
+            **({"pools": [asdict(each) for each in seat.pools]} if seat.pools else {}),
+            **({"disk_bytes": seat.disk_bytes} if seat.pools or seat.disk_bytes else {}),
         }
         for seat in memory
     ]

@@ -11,8 +11,10 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from itertools import islice, permutations
 
 from meshinfer.planning.cut_points import boundaries, furthest
+from meshinfer.planning.disk_experts import slot_counts
 from meshinfer.planning.engines import Engines, combinations, engines_on, on_engines
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds, with_draft_window
@@ -34,6 +36,8 @@ pauses the instance's sessions more often."""
 LONGEST_CONTEXT = 2**20
 """The limit for models whose config names none."""
 _ANY = Constraints()
+_MOST_ORDERS = 6
+"""Orders that `fits_in_some_order` tries: all, for three nodes."""
 
 
 def context_limit(card: ModelCard) -> int:
@@ -107,6 +111,22 @@ def context_that_fits(
     return CONTEXT_STEP * bisect_left(shorter, True, key=is_too_long)
 
 
+def fits_in_some_order(
+    card: ModelCard,
+    context_tokens: int,
+    nodes: Iterable[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat,
+    constraints: Constraints,
+) -> bool:
+    """`fits_in_order` for one conversation, with the largest nodes first and with a few other orders."""
+    able = (node for node in nodes if engines_on(node, card))
+    largest = sorted(able, key=lambda node: (-node.memory_free_bytes, node.node_id))[: card.layer_count]
+    orders = islice(permutations(largest), _MOST_ORDERS)
+    terms = prefill_chunk_tokens, kv_format, constraints
+    return any(fits_in_order(card, context_tokens, 1, order, *terms) for order in orders)
+
+
 def fits_in_order(
     card: ModelCard,
     context_tokens: int,
@@ -115,10 +135,12 @@ def fits_in_order(
     prefill_chunk_tokens: int,
     kv_format: KvFormat = DEFAULT_KV_FORMAT,
     constraints: Constraints = _ANY,
+    expert_slots: int = 0,
 ) -> bool:
     """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
-    not. Of `constraints`, only the engine and experts on the disk count.
+    not. Of `constraints`, only the engine and experts on the disk count. MLX then has `expert_slots`, or the fewest.
     """
+    slots = expert_slots or min(slot_counts(card, nodes), default=0) if constraints.disk_experts else 0
     card = replace(without_mtp(card), vision=None)  # a placement can do without them
     card = with_draft_window(card, nodes)
 
@@ -130,6 +152,7 @@ def fits_in_order(
             concurrency,
             arithmetic,
             prefill_chunk_tokens,
+            expert_slots=slots,
         )
 
     @cache

@@ -25,6 +25,7 @@ from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.seat_choice import NodeEngines
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
+from meshinfer.planning.stage_speeds import cached_expert_speed
 from meshinfer.planning.stored_layers import has_some, holds, stored_in_any_rank
 from meshinfer.planning.vision import can_encode
 from meshinfer.planning.workload import Constraints, Workload
@@ -51,6 +52,7 @@ class Problem:
         micro_batches: number of micro-batches in flight for which J is computed.
         snapshots: number of snapshots for which every stage leaves room.
         engines: those that seats may have. `card` has their cut points, and each node runs one of them.
+        expert_slots: see `PlanQuery.expert_slots`.
     """
 
     def __init__(
@@ -65,8 +67,10 @@ class Problem:
         micro_batches: int = 1,
         snapshots: int = 0,
         engines: Engines = MLX_ALONE,
+        expert_slots: int = 0,
     ) -> None:
         self.engines = engines
+        self.expert_slots = expert_slots
         self.allows_disk = constraints.disk_experts == "now"
         self.topology = topology
         self.card = card
@@ -79,7 +83,7 @@ class Problem:
         self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
         self._kv_cache: Literal["", KvFormat] = "" if constraints.kv_cache == "auto" else constraints.kv_cache
         self.kv_format: KvFormat = self._kv_cache or DEFAULT_KV_FORMAT
-        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots
+        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
         self._snapshots = snapshots
         self.stage_hosts = StageHosts(card, workload, *terms)
         self.terms = self.stage_hosts.terms
@@ -104,7 +108,7 @@ class Problem:
 
     def _varied(self, channel: ChannelKind, micro_batches: int) -> Problem:
         given = self.topology, self.card, self.workload, self.constraints, self.nodes, self.prefill_chunk_tokens
-        varied = Problem(*given, channel, micro_batches, self._snapshots, self.engines)
+        varied = Problem(*given, channel, micro_batches, self._snapshots, self.engines, self.expert_slots)
         # Neither nodes nor links depend on what varies.
         varied._traits, varied._links = self._traits, self._links
         return varied
@@ -129,6 +133,7 @@ class Problem:
                 stored=stored_in_any_rank(node, self.card),
                 layers=self._layers.get(node.node_id, 0),
                 kv_format=node.kv_format_for(self.kv_format),
+                experts=cached_expert_speed(node, self.card, self.expert_slots),
                 may_be_first=can_encode(node, self.card),
             )
         return self._traits[index]

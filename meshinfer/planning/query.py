@@ -37,6 +37,8 @@ class PlanQuery:
     """Those that seats may have in one search. The planner sets this; callers use `Constraints.engine`."""
     snapshots: int = 0
     """The number for which every stage leaves room in one search. The planner sets this."""
+    expert_slots: int = 0
+    """If not 0, seats of MLX need room for only so many experts of each layer in one search. The planner sets this."""
 
     @property
     def allowed_nodes(self) -> list[NodeCard]:
@@ -72,4 +74,5 @@ class PlanQuery:
             self.prefill_chunk_tokens,
             snapshots=self.snapshots,
             engines=self.engines,
+            expert_slots=self.expert_slots,
         )

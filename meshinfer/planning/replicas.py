@@ -6,36 +6,40 @@ It is on another machine, and has the seat's engine. The first difference in thi
 
     1. it has a store for blocks
     2. it has no seat of the placement. Such a node counts only if it has room for the seat
-    3. it is the backup already, as its card says
-    4. it has room for the seat, beside its own, or runs another instance with the same layers
-    5. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
-    6. it has the files
-    7. it is faster, if the seat is a whole model: its standby also shares prefills and takes parallel requests
+    3. it may read the seat's experts from its disk, and a backup has found no repair in memory
+    4. it is the backup already, as its card says
+    5. it has room for the seat, beside its own, or runs another instance with the same layers
+    6. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
+    7. it has the files
+    8. it is faster, if the seat is a whole model: its standby also shares prefills and takes parallel requests
 
 A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
 one later change: from a node with a seat to a node without.
 
-Nothing is copied for a seat without whose machine the model fits nowhere (`can_repair`).
+Nothing is copied for a seat without whose machine the model runs nowhere (`can_repair`). For a repair from its disk, a backup
+copies files only if it is an origin of the model. A node that only lends memory stores nothing for that.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, islice, permutations
+from dataclasses import replace
+from itertools import accumulate
 
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.planning.engines import engines_on, free_for, offers
 from meshinfer.planning.losses import PlacedModel
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pool_sizes import fits_in_order
-from meshinfer.planning.stored_layers import has_files
-from meshinfer.topology.card import BackupReport, NodeCard
+from meshinfer.planning.pool_sizes import CONTEXT_STEP, fits_in_some_order
+from meshinfer.planning.stored_layers import has_files, missing_ranges, stored_layers
+from meshinfer.topology.card import BackupReport, HeldModel, NodeCard
+from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
-_MOST_ORDERS = 6
-"""Orders of the remaining nodes that `can_repair` tries: all, for three nodes."""
+_FREE_DISK_SHARE = 0.1
+"""What a copy for a repair from the disk must leave free of it."""
 
 
 def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
@@ -55,18 +59,62 @@ def can_repair(
     absent: Sequence[NodeCard],
     chunk_tokens: int,
 ) -> bool:
-    """Whether these nodes hold the model without the seat's machine, with all last resorts and no other model."""
+    """Whether the model runs without the seat's machine and without other models: in memory, or from the backup's disk."""
+    if _fits_memory(placement, seat, card, live, absent, chunk_tokens):
+        return True
+    backup = backup_node(placement, placement.seats.index(seat), live)
+    if backup is None or not (
+        has_files(backup, placement, seat.start, seat.end) or _copies(backup, placement, seat, card, live)
+    ):
+        return False
+    return _runs_from_disk(backup, placement, seat, card, live, chunk_tokens)
+
+
+def _fits_memory(
+    placement: Placement,
+    seat: Seat,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> bool:
+    """Whether these nodes hold the model without the seat's machine, with all last resorts."""
     if placement.embedder:  # it is never split, so only a node with room becomes its backup
         return True
     staying = (each for each in live if not each.takes_nothing)
-    known = [*{each.node_id: each for each in (*absent, *staying)}.values()]
+    nodes = _remaining(seat, card, [*{each.node_id: each for each in (*absent, *staying)}.values()])
     workload, constraints = PlacedModel(card, placement).last_resort
     formats: set[KvFormat] = {placement.kv_format, placement.kv_cache or "q8"}
     return any(
-        fits_in_order(card, workload.context_tokens, 1, order, chunk_tokens, kv_format, constraints)
-        for order in islice(permutations(_remaining(seat, card, known)), _MOST_ORDERS)
-        for kv_format in formats
+        fits_in_some_order(card, workload.context_tokens, nodes, chunk_tokens, it, constraints) for it in formats
     )
+
+
+def _runs_from_disk(
+    backup: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard], chunk_tokens: int
+) -> bool:
+    """Whether the backup could take the seat with experts on its disk, once it has the files."""
+    whole = replace(backup, models=(HeldModel(card.model_id, card.digest, 1),))
+    nodes = (whole if each.node_id == backup.node_id else each for each in live)
+    emptied = Topology.of((each.emptied for each in nodes), ())
+    search = PlacedModel(card, placement).disk_repair(emptied, [seat.node_id], chunk_tokens)
+    return not isinstance(search.best(CONTEXT_STEP, only_on=backup.node_id), str)
+
+
+def _copies(node: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard]) -> bool:
+    """Whether the node should store the seat's layers for a repair from its disk."""
+    if any(part.is_share for each in live for part in each.parts if part.digest == card.digest):
+        return False  # a user who spreads a model wants no node to store all of it
+    missing = sum(end - start for start, end in missing_ranges(stored_layers(node, card), seat.start, seat.end))
+    if not missing and not any(_is_origin(each, placement) for each in live):
+        return True  # after a restart, the next request will tell
+    need_bytes = _file_bytes(placement, seat, live) * missing // seat.layers + _FREE_DISK_SHARE * node.disk_total_bytes
+    has_disk = not missing or node.disk_free_bytes is None or node.disk_free_bytes >= need_bytes
+    return has_disk and _is_origin(node, placement)
+
+
+def _is_origin(node: NodeCard, placement: Placement) -> bool:
+    return any(each.model_id == placement.model_id for each in node.request_sizes)
 
 
 def spare_layers(
@@ -86,7 +134,12 @@ def spare_layers(
     for index, seat in enumerate(placement.seats):
         if not seat.rank and (backup := backup_node(placement, index, live)):
             own = [span for node_id, span in _shares(placement, seat, card, backup, present) if node_id == own_id]
-            found += own if own and can_repair(placement, seat, card, live, absent, chunk_tokens) else ()
+            is_backup = backup.node_id == own_id
+            if (own or is_backup) and _fits_memory(placement, seat, card, live, absent, chunk_tokens):
+                found += own
+            elif is_backup and _copies(backup, placement, seat, card, live):
+                terms = backup, placement, seat, card, live, chunk_tokens
+                found += [(seat.start, seat.end)] if _runs_from_disk(*terms) else ()
     return tuple(found)
 
 
@@ -131,6 +184,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
             distance = abs(position - stage), position < stage
             distances[node_id] = min(distance, distances.get(node_id, distance))
 
+    is_futile = any(each.is_futile for each in announced_backups(placement, seat, by_id.values()).values())
     ranked: list[tuple[tuple[object, ...], NodeCard]] = []
     for card in by_id.values():
         if card.machine_id == machine or card.takes_nothing or not offers(card, engine):
@@ -149,7 +203,9 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         nearness = (not stores, hops) if has_room else (hops, not stores)
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
         speed = _flops(card) if len(placement.seats) == 1 else 0.0
-        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, nearness, is_before, -speed, spread)
+        reads = is_futile and bool(card.fails_over_to_disk) and (stores or _is_origin(card, placement))
+        kind = not card.stores_cache, has_seat, not reads
+        rank = (*kind, not is_backup, not has_room, nearness, is_before, -speed, spread)
         ranked.append((rank, card))
     return min(ranked, key=lambda each: each[0])[1] if ranked else None
 

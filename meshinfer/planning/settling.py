@@ -177,7 +177,7 @@ def _nearest(query: PlanQuery, previous: Placement, like: Placement) -> Plan | N
         or previous.forced_engine not in {"", like.forced_engine}
         or asked.strategy not in {"", previous.strategy}
         or {asked.channel, like.channel} - {"", DIRECT}
-        or (any(seat.offload.disk_expert_layers for seat in previous.seats) and asked.disk_experts != "now")
+        or (previous.has_disk_experts and asked.disk_experts != "now")
     ):
         return None
     allowed = {node.node_id for node in query.allowed_nodes if not node.takes_nothing}

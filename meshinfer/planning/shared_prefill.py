@@ -129,6 +129,8 @@ def possible_helpers(placement: Placement, topology: Topology, left_out: Collect
     decoder = topology.by_id.get(placement.seats[0].node_id)
     if decoder is None or len(placement.seats) > 1 or placement.is_fixed or placement.embedder:
         return []
+    if placement.stands_in_for or placement.seats[0].offload.expert_slots:  # a node with memory should get a seat
+        return []
 
     def takes_part(node: NodeCard) -> bool:
         has_store = node.stores_cache and node.cache_rules == decoder.cache_rules

@@ -142,12 +142,13 @@ class StageHosts:
         activations: ActivationEncoding = "exact",
         micro_batches: int = 1,
         snapshots: int = 0,
+        expert_slots: int = 0,
     ) -> None:
         self.terms = ObjectiveTerms.of(workload, prefill_chunk_tokens, micro_batches)
         self.bounds = tuple(bounds)
         self._card = card
         self._workload = workload
-        self._snapshots = snapshots
+        self._snapshots, self._expert_slots = snapshots, expert_slots
         self._prefill_chunk_tokens = prefill_chunk_tokens
         self._activations: ActivationEncoding = activations
         self._works: dict[tuple[int, KvFormat], ModelWork] = {}
@@ -174,6 +175,7 @@ class StageHosts:
                 self._prefill_chunk_tokens,
                 ranks,
                 self._snapshots,
+                self._expert_slots,
             )
         return NodeCapacity(
             self._needs[key], traits.overhead_bytes, traits.free_bytes, may_be_first=traits.may_be_first

@@ -1,4 +1,4 @@
-"""The speed of a stage of llama.cpp, from that of each device in its offload. Pure."""
+"""The speed of a stage with an offload, from that of each device and of the disk. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Literal
 
 from meshinfer.planning.cost import DeviceRun
 from meshinfer.planning.llama_memory import ARITHMETIC, llama_kv_format
-from meshinfer.planning.measured import UNMEASURED_DISK, NodeRates, device_rates
+from meshinfer.planning.measured import UNMEASURED_DISK, NodeRates, device_rates, node_rates
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.prediction import StageAt
 from meshinfer.planning.work import model_work
@@ -64,8 +64,32 @@ def expert_speed(node: NodeCard, cpu: NodeRates, place: ExpertPlace, gpu: NodeRa
         speed = replace(speed, flops_per_second=flops, pass_bytes_per_second=_UPLOAD_BYTES_PER_SECOND)
     if place == "ram":
         return speed
-    disk = quantise(node.disk_bytes_per_second) if node.disk_bytes_per_second >= LEAST_RATE else UNMEASURED_DISK
+    disk = _disk_rate(node.disk_bytes_per_second)
     return replace(speed, stream_bytes_per_second=1 / (1 / disk + 1 / speed.stream_bytes_per_second))
+
+
+def cached_expert_speed(node: NodeCard, card: ModelCard, expert_slots: int) -> NodeSpeed | None:
+    """The speed of experts on MLX with this many slots; None without slots.
+
+    A use misses as often as an expert has no slot. Real routers repeat their choices, so that is cautious.
+    """
+    if not expert_slots:
+        return None
+    speed, experts = node_rates(node, card).layers, max(expert_slots, *(layer.experts for layer in card.layers))
+    reading = (1 - expert_slots / experts) / _disk_rate(node.disk_read_bytes_per_second)
+    unpacking = reading + (1 / speed.pass_bytes_per_second if speed.pass_bytes_per_second else 0.0)
+    stream = 1 / (reading + 1 / speed.stream_bytes_per_second)
+    return replace(speed, stream_bytes_per_second=stream, pass_bytes_per_second=unpacking and 1 / unpacking)
+
+
+def mlx_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:
+    """`StageSpeed.runs` of a seat of MLX."""
+    experts = cached_expert_speed(node, card, seat.offload.expert_slots)
+    return (DeviceRun(seat.start, seat.end, node_rates(node, card).layers, experts),) if experts else ()
+
+
+def _disk_rate(measured: float) -> float:
+    return quantise(measured) if measured >= LEAST_RATE else UNMEASURED_DISK
 
 
 def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:

@@ -93,10 +93,10 @@ class Constraints:
         """For a placement that replaces or supplements `running`: it may encode activations only if that one does, and has
         its KV format, and what its user chose for engines and experts.
         """
-        uses_disk = any(seat.offload.disk_expert_layers for seat in running.seats)
+        running = running.stands_in_for or running
         return cls(
             activations="" if running.activations == "exact" else "auto",
             kv_cache=running.kv_cache,
             engine=running.forced_engine,
-            disk_experts="now" if uses_disk else "last" if running.allows_disk_experts else "",
+            disk_experts="now" if running.has_disk_experts else "last" if running.allows_disk_experts else "",
         )

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_wait
+from meshinfer.planning.disk_repair import silent_wait_seconds
 from meshinfer.planning.plan import Failover
 from meshinfer.serving.instances import Instance, can_stand_in
 from meshinfer.topology.card import NodeCard
@@ -99,6 +100,23 @@ def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:
         return max(delay, 2 * min(each.earlier_gap_seconds for each in absent))
     reversible = failover.terms.fetch_seconds + failover.terms.load_seconds if failover.keeps_seats else 0.0
     return min(max(0.0, failover.pause_seconds - reversible - return_seconds), LONGEST_DELAY_SECONDS)
+
+
+def switch_delay(
+    pause_seconds: float, absent: Collection[Absence], stalled: AbstractSet[NodeId] = frozenset()
+) -> float:
+    """The same for a switch to experts on the disk, which discards the layers that the other nodes have loaded.
+
+    A closed connection alone may be a false alarm, above all of a `stalled` node.
+    """
+    if any(each.card.takes_nothing for each in absent):
+        delay = pause_seconds - RESTART_SECONDS
+    elif any(each.has_ended and each.card.node_id not in stalled for each in absent):
+        delay = max(RECONNECT_SECONDS, pause_seconds - RESTART_SECONDS)
+    else:
+        delay = silent_wait_seconds(pause_seconds)
+    gap = min(each.earlier_gap_seconds for each in absent)
+    return min(max(delay, 2 * gap if gap < LONGEST_DELAY_SECONDS else 0.0), LONGEST_DELAY_SECONDS)
 
 
 class Absences:

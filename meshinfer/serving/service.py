@@ -137,6 +137,7 @@ class Serving(NamedTuple):
             nursery.start_soon(self.planner.last_placements.run, name="last placements")
             nursery.start_soon(self.planner.drafts.run, name="draft models")
             nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
+            nursery.start_soon(self.planner_client.disk_failovers.run, name="returns from the disk")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")
             if self.cache is not None:

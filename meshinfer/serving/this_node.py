@@ -195,7 +195,9 @@ class ThisNode:
         return with_draft(card, (await self.model_cards.get(ModelId(draft))).card) if draft else card
 
     def speculates(self, placement: Placement) -> bool:
-        """Whether none of the placement's nodes has switched speculative decoding off."""
+        """Whether the placement may gain by speculative decoding, and none of its nodes has switched that off."""
+        if placement.shuns_drafts:
+            return False
         cards = map(self.mesh.topology().by_id.get, placement.node_ids)
         return self.settings.speculative_decoding and not any(card and card.speculates is False for card in cards)
 

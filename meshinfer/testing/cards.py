@@ -76,3 +76,13 @@ def model_card(
         attention_heads=4,
     )
     return replace(card, **more)
+
+
+def with_experts(card: ModelCard, experts: int = 64, per_token: int = 4) -> ModelCard:
+    """`card` as a mixture of experts, which are seven eighths of each layer."""
+
+    def mixture(layer: LayerCard) -> LayerCard:
+        expert = TensorBytes(layer.weights.packed_bytes * 7 // 8 // experts)
+        return replace(layer, experts=experts, experts_per_token=per_token, expert=expert)
+
+    return replace(card, layers=tuple(map(mixture, card.layers)))

@@ -205,6 +205,7 @@ class Cluster:
             salts_cache=True,
             runs_hybrid_gguf=True,
             translates_gguf=True,
+            fails_over_to_disk=self._settings.get("failover_to_disk", True),
             helps=() if self._settings.get("shared_prefill", True) else None,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),

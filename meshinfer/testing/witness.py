@@ -101,6 +101,10 @@ class StepWitness:
                         size = sum(layer.weights.packed_bytes for layer in layers[run.start : run.end])
                         on_gpus[runner.node_id, run.device_id] += size if run.device_id != CPU_DEVICE else 0
                     weights = sum(layer.weights.packed_bytes for layer in layers[seat.start : seat.end])
+                    if slots := seat.offload.expert_slots:
+                        weights -= sum(
+                            (it.experts - slots) * it.expert.packed_bytes for it in layers[seat.start : seat.end]
+                        )
                     held[runner.node_id] += weights // seat.ranks
             self.over_budget |= {f"{node} held {size} bytes" for node, size in held.items() if size > NODE_BYTES}
             for (node_id, device_id), size in (+on_gpus).items():

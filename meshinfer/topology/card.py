@@ -132,6 +132,8 @@ class HeldPart:
     """Size of the whole model's files."""
     rank: Annotated[int, between(0, 63)] = 0
     ranks: Annotated[int, between(1, 64)] = 1
+    is_share: bool = False
+    """A user has pulled it with `--spread`."""
 
     def has_rank(self, rank: int, ranks: int) -> bool:
         """Whether it includes what this rank of a tensor group needs."""
@@ -192,7 +194,7 @@ class BackupReport:
     placement: Placement | None = None
     """Only if all its seats are on one node. No other card has it then, once that node is lost."""
     is_futile: bool = False
-    """The other known nodes cannot hold the model without the seat's machine. So this node copies nothing."""
+    """The other known nodes cannot run the model without the seat's machine. So this node copies nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,6 +328,8 @@ class NodeCard:
     """Memory besides that of `memory_usable_bytes` (`topology.devices`). What is promised there is in `seats`."""
     disk_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
+    disk_total_bytes: Count = field(default=0, kw_only=True)
+    """The size of that disk. 0: not known."""
     disk_read_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
     """Rate of parallel reads from that disk, as MLX's expert cache makes them. 0: not measured, as in earlier releases."""
     backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)

@@ -176,6 +176,18 @@ class Placement:
     the id."""
     auto_draft: AutoDraft | None = field(default=None, compare=False)
     """It takes only spare memory, and each epoch decides again (`planning.auto_draft`). Not part of the id."""
+    stands_in_for: Placement | None = field(default=None, compare=False)
+    """It reads experts from a disk only while this placement lacks a node (`planning.disk_repair`). Not part of the id."""
+
+    @property
+    def has_disk_experts(self) -> bool:
+        return any(seat.offload.disk_expert_layers for seat in self.seats)
+
+    @property
+    def shuns_drafts(self) -> bool:
+        """Whether draft tokens would slow it down, because their experts would be read from a disk too."""
+        has_slots = any(seat.offload.expert_slots for seat in self.seats)
+        return not self.draft and (has_slots or self.stands_in_for is not None)
 
     @property
     def as_run(self) -> Placement:
@@ -187,6 +199,7 @@ class Placement:
         """Its fields, without the defaults of those for engines and KV formats: earlier releases reject unknown fields."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         fields.pop("auto_draft", None)
+        fields.pop("stands_in_for", None)
         defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
         defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0, "chunk_tokens": 0}
         for seat, each in zip(self.seats, fields["seats"], strict=True):

@@ -84,6 +84,8 @@ class Generated:
     """See `Token.drafts`."""
     helper_ids: tuple[NodeId, ...] = field(default=(), compare=False)
     """The nodes that computed some layers of its prompt (`serving.prefill`)."""
+    is_from_disk: bool = field(default=False, compare=False)
+    """Experts were read from a disk for it, because a node is away."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -205,7 +205,7 @@ def only_device(placement: Placement, seat_index: int) -> str | None:
     """The device of llama.cpp that alone determines a seat's speed. Empty for MLX; None if several do, or the disk."""
     seat = placement.seats[seat_index]
     if placement.engine_of(seat) != LLAMA_ENGINE:
-        return ""
+        return None if seat.offload.expert_slots else ""
     match seat.offload:
         case Offload((), _, 0):
             return CPU_DEVICE

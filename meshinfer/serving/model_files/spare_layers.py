@@ -99,7 +99,7 @@ class SpareLayers:
     async def _free_useless(self, digest: str) -> None:
         placement = self._settled(digest)
         # Any node's layers can share the prefills of a model on one node. A paused node gets its layers back.
-        if placement is None or len(placement.seats) == 1 or self._node.is_draining:
+        if placement is None or len(placement.seats) == 1 or placement.stands_in_for or self._node.is_draining:
             return
         useful = await self._useful(placement, -math.inf)
         if self._settled(digest) != placement:

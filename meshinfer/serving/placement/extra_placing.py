@@ -72,7 +72,7 @@ class ExtraPlacing:
         for each in loading.values():  # one that is late is expected to take as long again
             yield each.plan, abs(each.began_at + each.load_seconds - now)
         sites = {each.placement.node_ids for each in node.instances_of(model_id)} | {(each,) for each in loading}
-        if len(sites) >= node.settings.instances_per_model:
+        if len(sites) >= node.settings.instances_per_model or first.placement.stands_in_for:
             return
         used = [topology.by_id[node_id] for site in sites for node_id in site if node_id in topology.by_id]
         idle = [

@@ -51,7 +51,7 @@ class LastPlacements:
         return {
             model_id: each
             for model_id, each in first.items()
-            if not (each.is_fixed or each.embedder)
+            if not (each.is_fixed or each.embedder or each.stands_in_for)
             # Unlike `==`, this compares the optional parts and the needed context too.
             and repr(each) != repr(self.of(model_id))
         }

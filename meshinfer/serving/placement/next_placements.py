@@ -52,6 +52,10 @@ class NextPlacements:
         """Record the failures that its seats report. Call this for every change of an instance: reports last only seconds."""
         self._failures.learn(instance, trio.current_time())
 
+    def troubled(self, instance_id: InstanceId) -> frozenset[NodeId]:
+        """See `FailedRunners.troubled`."""
+        return self._failures.troubled(instance_id, trio.current_time())
+
     async def best_first(
         self,
         ask: Place,
@@ -100,7 +104,7 @@ class NextPlacements:
         for among in (sure,) if old_is_usable else (sure, not_backed_off) if doubtful else (topology,):
             plans, refusals = await self._candidates(ask, card, among, old, previous, leaves_room=leaves_room)
             if ask.placement is None:
-                if old is not None:
+                if old is not None and not old.placement.stands_in_for:  # `disk_failover` places those again
                     plans = [*await self._repairs(card, instance_id, old.placement, old.reports, among), *plans]
                 for ahead in (
                     (*_backed_up(instance_id, among), *loaded_ahead(instance_id, among)) if old is None else ()
@@ -186,7 +190,7 @@ class NextPlacements:
             verdict = await self._this_node.in_thread(partial(check, ask.placement, topology, card, workload=workload))
             return ([verdict], []) if isinstance(verdict, Plan) else ([], [verdict])
         # The planner leaves the old placement only for a clear gain: its nodes have the files, and perhaps the layers.
-        running = old if old is not None and satisfies(old.placement, ask) else None
+        running = old if old is not None and satisfies(old.placement, ask) and not old.placement.stands_in_for else None
         is_requested = ask.least_pool_tokens > 0 and not ask.replaces and old is None
         settling = Settling(previous, leaves_room, ask.keeps_order, restores_pool=is_requested)
         preview = await self.preview(topology, card, ask.workload, ask.constraints, running, settling=settling)

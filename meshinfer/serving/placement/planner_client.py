@@ -11,7 +11,7 @@ All origins derive the same order of planners for a model (`planners`), so simul
 If a planner does not answer, the origin asks the next one, and plans itself when its own turn comes.
 
 If the usual KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool that is
-too small for a request grows (`pool_growth`).
+too small for a request grows (`pool_growth`). A disk may stand in for a lost node (`disk_failover`).
 
 Without a request, broken instances are repaired, and a node that leaves hands its seats over (`repairs`).
 """
@@ -40,11 +40,14 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
+from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
 from meshinfer.serving.placement.extra_placing import ExtraPlacing
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
+from meshinfer.serving.placement.next_placements import satisfies
 from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
 from meshinfer.serving.placement.planners import planners
 from meshinfer.serving.placement.pool_growth import PoolGrowth
@@ -86,7 +89,8 @@ class PlannerClient:
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)
-        self.growth = PoolGrowth(this_node, planner, self.eviction)
+        self.disk_failovers = DiskFailovers(this_node, planner)
+        self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers)
         self.loads = RememberedLoads(this_node)
         self._asks = defaultdict[ModelId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(ASKS_AT_ONCE))
 
@@ -145,9 +149,7 @@ class PlannerClient:
                 instance = usable()
                 if instance is None:
                     try:
-                        await self.node_waits.check_repair_is_due(model_id, tokens)
-                        async with self.node_waits.explaining(model_id, tokens, unless=(MemoryInUse,)):
-                            placed = await self._place_for_request(ask, tokens, is_repair=broken is not None)
+                        placed = await self._place_or_fail_over(ask, tokens, is_repair=broken is not None)
                     except Refused as error:  # deleted while it was being placed, but this request still needs it
                         raise NotReady(error) from error
                     instance = await self.see(placed)
@@ -165,6 +167,17 @@ class PlannerClient:
         if instance.state == "broken":
             raise NotReady(_failure_of(instance), instance.epoch)
         return instance
+
+    async def _place_or_fail_over(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
+        """`_place_for_request`, unless absent nodes are awaited, or a disk has to stand in for them."""
+        model_id = ask.model_id
+        from_disk = await self.disk_failovers.ask(model_id, tokens, ask.out_of_reach, images=ask.workload.images)
+        if from_disk is None:
+            await self.node_waits.check_repair_is_due(model_id, tokens)
+        async with self.node_waits.explaining(model_id, tokens, unless=(MemoryInUse,)):
+            if from_disk:
+                return await self.eviction.place_first([replace(from_disk, least_pool_tokens=1)], True)
+            return await self._place_for_request(ask, tokens, is_repair=is_repair)
 
     async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
         """Place a model with the options of its last load, or else with any pool that holds `tokens`.
@@ -197,7 +210,21 @@ class PlannerClient:
                     if trio.current_time() >= give_up_at:
                         raise
                     wait_for(error.models)
+                except NodeAway:
+                    if from_disk := await self._load_from_disk(ask):
+                        return from_disk
+                    raise
                 await trio.sleep(NEWS_SECONDS)
+
+    async def _load_from_disk(self, ask: Place) -> Instance | None:
+        """Let a disk stand in for absent nodes, as for a request, unless the user has chosen how to place the model."""
+        if ask.placement or ask.replaces or ask.is_fixed:
+            return None
+        terms = ask.model_id, ask.workload.context_tokens, ask.out_of_reach
+        found = await self.disk_failovers.ask(*terms, images=ask.workload.images)
+        if not (found and found.placement and satisfies(found.placement, replace(ask, workload=found.workload))):
+            return None
+        return await self.see(await self.eviction.place_first([replace(found, least_pool_tokens=1)], True))
 
     async def restore(self, model_id: ModelId) -> None:
         """Place a model that is pinned, or that the user had loaded. Only a pinned one evicts others."""
@@ -309,7 +336,7 @@ class PlannerClient:
 def _failure_of(instance: Instance) -> MeshinferError:
     """The error for a request that waited for `instance`."""
     what = f"{instance.placement.model_id} could not be loaded"
-    if instance.error_code in LASTING_ERRORS:
+    if instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for:  # its node may still return
         return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}")
     why = instance.error or "a node was lost meanwhile"
     return PeerLost(f"{what}: {why}", do="check `meshinfer status`, then try again")

@@ -211,7 +211,7 @@ class PlannerService:
 
     async def fits(self, ask: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
         """Whether there would be a placement for `ask` without the `evicted` instances, and the draft models of others."""
-        card = await self._card_for(ask)
+        card = await self.card_for(ask)
         replaced = self.replaceable(ask.model_id) if ask.replaces else []
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
         freed = [each.instance_id for each in (*replaced, *evicted)]
@@ -262,6 +262,10 @@ class PlannerService:
         """Record failures that the seats of an instance report. Call this even if no repair follows."""
         self._candidates.remember_failures(instance)
 
+    def failing_nodes(self, instance_id: InstanceId) -> frozenset[NodeId]:
+        """The nodes on which seats of an instance have failed repeatedly, or for a lasting reason."""
+        return self._candidates.troubled(instance_id)
+
     async def repair(self, instance: Instance) -> None:
         """Place the next epoch of `instance`, if it is still broken and has not been replaced or deleted.
 
@@ -286,7 +290,7 @@ class PlannerService:
     async def go_back(self, repair: Instance, before: Placement) -> None:
         """Abandon a repair for the placement that it replaced. Raises as `repair` does."""
         await self.node_waits.settle(replace(repair, placement=before))
-        card = await self._card_for(Place(before.model_id, Workload(draft=before.draft), Constraints()))
+        card = await self.card_for(Place(before.model_id, Workload(draft=before.draft), Constraints()))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             plans = await self._candidates.same_seats(card, repair.instance_id, before, silent)
@@ -425,7 +429,7 @@ class PlannerService:
         first, *others = running
         if ask.placement and ask.placement.seats == first.placement.seats and not ask.is_fixed:  # only its pool changes
             others = [each for each in others if not self.is_extra(each)]
-        card = await self._card_for(ask)
+        card = await self.card_for(ask)
         freed = tuple(each.instance_id for each in (first, *others))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
@@ -444,7 +448,7 @@ class PlannerService:
     async def _plan_and_place(
         self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None, *, is_requested: bool = True
     ) -> Placed:
-        card = await self._card_for(ask, old)
+        card = await self.card_for(ask, old)
         # Responses wait for a repair, so it moves no layer for room.
         best_first = partial(
             self._candidates.best_first,
@@ -468,7 +472,7 @@ class PlannerService:
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
         load = None if old or before or ask.copy_depth else ask
         placed = await self._place_best(instance_id, epoch, fixed, is_repair=old is not None, ask=load)
-        if before and satisfies(before.placement, ask):
+        if before and satisfies(before.placement, ask) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before
         return placed
 
@@ -479,13 +483,14 @@ class PlannerService:
             previous = None if self._staying(ask.model_id) else self.last_placements.of(ask.model_id)
             starts_again = is_users_load and ask.workload.context_tokens < self._this_node.settings.context_tokens
         else:
-            previous, starts_again = replaced.placement, is_users_load and ask.replaces
+            previous = replaced.placement.stands_in_for or replaced.placement
+            starts_again = is_users_load and ask.replaces
         if previous is None or not starts_again:
             return previous
         # It starts from the context that it names, and without the options of an earlier load.
         return None if previous.is_fixed else replace(previous, needed_tokens=0)
 
-    async def _card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
+    async def card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
         """The model's card with the draft model that `ask` names, or else with that of `old`."""
         card = (await self._this_node.model_cards.get(ask.model_id)).card
         return await self._with_draft(card, (ask.placement or ask.workload).draft, None if ask.placement else old)

@@ -7,6 +7,7 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     3. a new placement, on any nodes
 
 Each goes through `planning.fallbacks`, evictions included. The first keeps its draft model, and uses no last resort.
+If the memory of an absent node is needed, experts on a disk replace the last two (`disk_failover`).
 
 For the encoder, the same steps are tried with the present pool. A smaller pool comes last, once the instance is idle.
 
@@ -36,6 +37,7 @@ from meshinfer.planning.settling import can_shift
 from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
 from meshinfer.serving.this_node import ThisNode
@@ -49,7 +51,10 @@ from meshinfer.wire.requests import NotReady
 class PoolGrowth:
     """Grows pools for this node's requests."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerService, eviction: Eviction) -> None:
+    def __init__(
+        self, this_node: ThisNode, planner: PlannerService, eviction: Eviction, disks: DiskFailovers | None = None
+    ) -> None:
+        self._disks = disks
         self._this_node = this_node
         self._planner = planner
         self._eviction = eviction
@@ -71,7 +76,10 @@ class PoolGrowth:
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
         chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
-        terms = card, fixed_on, kv_format, Constraints.like(own[0]) if own else Constraints()
+        constraints = Constraints.like(own[0]) if own else Constraints()
+        if own and own[0].stands_in_for:
+            kv_format, constraints = own[0].kv_format, replace(constraints, disk_experts="now")
+        terms = card, fixed_on, kv_format, constraints
         longest = await self._longest_beside(self._this_node.pinned() - {model_id}, *terms)
         longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
         return min(longest, context_limit(card)) or context_limit(card)
@@ -132,7 +140,10 @@ class PoolGrowth:
             )
             same_seats = await self._without_loss(running[0], card, same_seats, is_needed=is_needed)
             try:
-                if is_needed:
+                if is_needed and self._disks and (ask := await self._disks.ask(model_id, tokens, avoid, images=images)):
+                    ask = replace(ask, replaces=True, least_pool_tokens=tokens)
+                    await self._eviction.wait_for_resize(await self._first_of(same_seats, [ask]))
+                elif is_needed:
                     in_order = [replace(each, keeps_order=True) for each in anywhere if can_shift(old)]
                     try:
                         placed = await self._first_of(same_seats, in_order, anywhere)

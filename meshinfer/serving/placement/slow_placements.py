@@ -99,6 +99,19 @@ class _Faster:
     """For its weights and the KV caches of the running sessions."""
 
 
+async def end_old_epoch(this_node: ThisNode, planner: PlannerService, old: Instance, epoch: int) -> None:
+    """Once `epoch` is ready, free `old`. Its running responses would otherwise stay on the slow nodes until they end."""
+    watch = this_node.mesh.changes()
+    while True:
+        new = this_node.instance(old.instance_id)
+        if new is None or new.epoch < epoch or new.state == "broken":
+            return
+        if new.state == "ready":
+            await planner.release(old)
+            return
+        await watch.changed()
+
+
 class SlowPlacements:
     """Watches the instances for which this node is the elected planner; `run` starts it."""
 
@@ -132,6 +145,7 @@ class SlowPlacements:
             (len(staying) > 1 or bool(node.own_card().devices))  # a lone node may change its engine or devices
             and node.node_id in possible_planners(node, instance.placement.model_id)
             and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it
+            and not instance.placement.stands_in_for  # `disk_failover` moves it
             and node.is_usable(instance)
             and not self._planner.is_extra(instance)
             and not node.mesh.is_resuming()
@@ -157,19 +171,7 @@ class SlowPlacements:
             placed = await self._planner.move(instance, faster.plans, faster.fetch_seconds)
             where = ", ".join(map(self._this_node.called, placed.placement.node_ids))
             log.info("%s moves to %s: that is %.1f times as fast", instance.placement.model_id, where, faster.gain)
-            await self._end_old_epoch(instance, placed.epoch)
-
-    async def _end_old_epoch(self, old: Instance, epoch: int) -> None:
-        """Once `epoch` is ready, free `old`. Its running responses would otherwise stay on the slow nodes until they end."""
-        watch = self._this_node.mesh.changes()
-        while True:
-            new = self._this_node.instance(old.instance_id)
-            if new is None or new.epoch < epoch or new.state == "broken":
-                return
-            if new.state == "ready":
-                await self._planner.release(old)
-                return
-            await watch.changed()
+            await end_old_epoch(self._this_node, self._planner, instance, placed.epoch)
 
     async def _faster(self, instance: Instance) -> _Faster | None:
         node, placement = self._this_node, instance.placement

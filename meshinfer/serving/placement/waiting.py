@@ -5,6 +5,7 @@
     has a fast repair                                   it is repaired at once
     has a slow one that leaves the other seats intact   the repair starts, and is abandoned if the node returns
     has any other repair                                the repair is deferred (`absences.repair_delay`)
+    runs only with experts on a disk                    that switch is deferred (`disk_failover`)
     fits nowhere, or lacks files                        requests wait (`sessions.attempts`)
 
 Meanwhile the seats on both sides are cut and keep their runners (`seats.ledger`). So the next epoch loads nothing.
@@ -181,7 +182,7 @@ class NodeWaits:
             key = instance.epoch, lost, len(topology.links), [each.substance for each in self._present()]
             if (known := self._outlooks.get(instance.instance_id)) and known.key == key:
                 return known
-            card = await self._card(placement.model_id)
+            card = await self.card(placement.model_id)
             before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
             if card is None or card.digest != placement.model_digest or placement.node_ids - before.by_id.keys():
                 return None
@@ -215,7 +216,7 @@ class NodeWaits:
         try:
             yield
         except (NoRoom, UnknownModel, PeerLost) as error:
-            if isinstance(error, (NodeAway, *unless)) or not (absent := await self._needed(model_id, tokens)):
+            if isinstance(error, (NodeAway, *unless)) or not (absent := await self.needed(model_id, tokens)):
                 raise
             raise NodeAway(
                 model_id, absent, trio.current_time(), lacks_files=isinstance(error, UnknownModel)
@@ -249,20 +250,20 @@ class NodeWaits:
         if not (is_shortage and absences.stalled):
             return False
         silent = [each for node, each in absences.absent.items() if node in absences.stalled]
-        if (card := await self._card(model_id)) is None:
+        if (card := await self.card(model_id)) is None:
             is_held = bool(self._this_node.model_cards.holders(model_id))
             return is_held or any(model_id in absences.models_of(each) for each in silent)
         has_files = not missing_layers([*self._present(), *(each.card for each in silent)], card)
         return has_files and await self._longest_context(card, silent) >= tokens
 
-    async def _needed(self, model_id: ModelId, tokens: int) -> list[Absence]:
+    async def needed(self, model_id: ModelId, tokens: int) -> list[Absence]:
         """The absent nodes that served the model; otherwise the lost ones whose files or memory would let it run."""
         absences = self.absences()
         if interrupted := absences.interrupted(model_id):
             return max(map(absences.of, interrupted), key=lambda absent: max(each.since for each in absent))
         if not (lost := [each for each in absences.absent.values() if not each.card.takes_nothing]):
             return []
-        card = await self._card(model_id)
+        card = await self.card(model_id)
         if card is None or missing_layers(self._present(), card):
             return [each for each in lost if model_id in absences.models_of(each)]
         for count in range(min(len(lost), MOST_AWAITED) + 1):
@@ -279,7 +280,8 @@ class NodeWaits:
     def _present(self) -> list[NodeCard]:
         return [each for each in self._this_node.mesh.topology().nodes if each.node_id not in self._absences.absent]
 
-    async def _card(self, model_id: ModelId) -> ModelCard | None:
+    async def card(self, model_id: ModelId) -> ModelCard | None:
+        """The model's card. None if no node that has it replies."""
         with suppress(MeshinferError):
             return (await self._this_node.model_cards.get(model_id)).card
         return None

@@ -73,7 +73,7 @@ class Backup:
     back_offs: int = 0
     checked_at: float = -math.inf
     repairable_at: float = -math.inf
-    """The last check at which the model would have fitted without the seat's machine."""
+    """The last check at which the model would have run without the seat's machine."""
 
     @property
     def is_futile(self) -> bool:
@@ -268,6 +268,7 @@ class Backups:
         return (
             backup.is_serving
             and not backup.has_started
+            and not backup.placement.stands_in_for  # this node's memory is needed for its return
             and now >= backup.not_before
             and self._ledger.is_calm
             and not self._is_measuring()  # a start would end the probe, and a node without speeds gets no work

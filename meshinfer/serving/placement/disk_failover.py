@@ -1,0 +1,214 @@
+"""Fails over to experts on the disk (`planning.disk_repair`), and returns to memory.
+
+    split ──▶ a node is lost ──▶ requests wait ──▶ from disk ──▶ the node has stayed ──▶ split
+                                 `switch_delay`                  `STAY_SECONDS`
+
+Only a request starts the switch, so an idle model keeps its layers for the node's return. The node that reads the experts
+starts the return, also when idle. An elected planner may have just restarted, and would not know that it flaps.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.failovers import disk_pause, disk_repair
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.repair import uses_any
+from meshinfer.planning.room import checked, grown
+from meshinfer.planning.settling import Settling, move_seconds
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.absences import Absence, NodeAway, switch_delay
+from meshinfer.serving.instances import Instance, keeping_order
+from meshinfer.serving.placement.losses import placed_model
+from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
+from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.slow_placements import end_old_epoch
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, Placement
+from meshinfer.wire.messages import Place
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 2.0
+STAY_SECONDS = 30.0
+"""How long a node must have been back before it gets its layers. It doubles with each further switch to the disk."""
+CALM_SECONDS = 3600.0
+"""A switch that is this old no longer counts."""
+RETRY_SECONDS = 20.0
+"""Interval between attempts to return, while the same nodes are there. Other programs may free memory."""
+
+
+@dataclass(slots=True)
+class _Switches:
+    """How often an instance has gone to this node's disk lately."""
+
+    count: int = 0
+    at: float = -math.inf
+    is_on_disk: bool = False
+    tried: tuple[frozenset[NodeId], float] = frozenset(), -math.inf
+    """The nodes of the last attempt to return, and its time."""
+
+    def observe(self, is_on_disk: bool, now: float) -> None:
+        if now >= self.at + CALM_SECONDS:
+            self.count = 0
+        if is_on_disk and not self.is_on_disk:
+            self.count, self.at = self.count + 1, now
+        self.is_on_disk = is_on_disk
+
+    @property
+    def stay_seconds(self) -> float:
+        return STAY_SECONDS * 2 ** max(0, self.count - 1)
+
+
+class DiskFailovers:
+    """The switches for this node's requests, and the returns from this node's disk; `run` starts the latter."""
+
+    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+        self._node, self._planner = this_node, planner
+        self._candidates = NextPlacements(this_node)
+        self._switches: dict[InstanceId, _Switches] = {}
+
+    # --- the switch -----------------------------------------------------------------------------
+
+    async def ask(self, model_id: ModelId, tokens: int, avoid: Collection[NodeId], *, images: bool) -> Place | None:
+        """What to place so that a conversation of `tokens` goes on from a disk. None if that is needless or impossible.
+
+        Raises:
+            NodeAway: it is too early for the switch.
+        """
+        node, waits, tokens = self._node, self._planner.node_waits, max(1, tokens)
+        instance_id, old = self._last(model_id)
+        if old is None:
+            return None
+        topology, absences = node.mesh.topology(), waits.absences()
+        away = absences.absent.keys() | avoid
+        lost = [each for each in old.node_ids if each in away or each not in topology.by_id]
+        if not (lost or old.stands_in_for or absences.absent):
+            return None
+        card = await waits.card(model_id)
+        if card is None or card.digest != old.model_digest or not any(layer.experts for layer in card.layers):
+            return None
+        absent = [absences.absent[each] for each in lost if each in absences.absent]
+        # A repair in memory may have left too little for this conversation.
+        if not (lost or old.stands_in_for or (absent := await waits.needed(model_id, tokens))):
+            return None
+        before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
+        placed, chunk_tokens = placed_model(node, card, old, instance_id), node.settings.prefill_chunk_tokens
+        terms = placed, before, away, tokens, chunk_tokens
+        plan: Plan | str = await node.in_thread(
+            partial(disk_repair, *terms, images=images, unfit=self._planner.failing_nodes(instance_id))
+        )
+        if isinstance(plan, str):
+            log.debug("%s does not continue from a disk: %s", model_id, plan or "it fits into memory")
+            return None
+        if absent and before.by_id.keys() >= {*old.node_ids}:
+            pause_seconds = await node.in_thread(partial(disk_pause, placed, plan, before, away, tokens))
+            self._check_is_due(model_id, absent, pause_seconds)
+        new = plan.placement
+        workload = Workload(new.context_tokens, new.concurrency, images=images)
+        out_of_reach = tuple(sorted(avoid))[:256]
+        return Place(model_id, workload, Constraints.like(new), new, out_of_reach, is_fixed=new.is_fixed)
+
+    def _last(self, model_id: ModelId) -> tuple[InstanceId, Placement | None]:
+        """The model's instance as it last served, or the placement that it had before it was unloaded."""
+        present = (each for each in self._node.instances_of(model_id) if not self._planner.is_deleted(each))
+        known = self._planner.node_waits.absences().interrupted(model_id) or list(present)
+        if first := min(known, key=keeping_order, default=None):
+            return first.instance_id, first.placement
+        return instance_id_for(model_id), self._planner.last_placements.of(model_id)
+
+    def _check_is_due(self, model_id: ModelId, absent: Sequence[Absence], pause_seconds: float) -> None:
+        now, stalled = trio.current_time(), self._planner.node_waits.absences().stalled
+        # The switch needs the other half of the time for which responses wait.
+        delay = min(switch_delay(pause_seconds, absent, stalled), self._node.settings.node_wait_seconds / 2)
+        if now < min(each.since for each in absent) + delay:
+            raise NodeAway(model_id, absent, now, defers_repair=True)
+
+    # --- the return -----------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Return the instances that read experts from this node's disk, until cancelled."""
+        while True:
+            await sleep_to_tick(LOOK_SECONDS)
+            for instance in self._node.instances():
+                if instance.state == "ready" and (steady := self._nodes_to_return_to(instance)):
+                    try:
+                        await self._return(instance, steady)
+                    except MeshinferError as error:
+                        log.info("%s stays on the disk: %s", instance.placement.model_id, error)
+
+    def _nodes_to_return_to(self, instance: Instance) -> frozenset[NodeId]:
+        """The nodes that have stayed long enough, if this node should try to return the instance now."""
+        node, placement, now = self._node, instance.placement, trio.current_time()
+        reader = next((seat.node_id for seat in placement.seats if seat.offload.disk_expert_layers), None)
+        is_own = placement.stands_in_for is not None and reader == node.node_id
+        if not is_own and instance.instance_id not in self._switches:
+            return frozenset()
+        switches = self._switches.setdefault(instance.instance_id, _Switches())
+        switches.observe(is_own, now)
+        if not is_own or node.mesh.is_resuming() or not node.is_usable(instance):
+            return frozenset()
+        absences = self._planner.node_waits.absences()
+        stayed = {each for each, at in absences.arrived_at.items() if now >= at + switches.stay_seconds}
+        steady = frozenset(stayed.union(placement.node_ids) - absences.absent.keys() - node.mesh.out_of_reach())
+        nodes, tried_at = switches.tried
+        if steady == nodes and now < tried_at + RETRY_SECONDS:
+            return frozenset()
+        switches.tried = steady, now
+        return steady
+
+    async def _return(self, instance: Instance, steady: frozenset[NodeId]) -> None:
+        node, placement = self._node, instance.placement
+        assert placement.stands_in_for is not None
+        home = placement.stands_in_for
+        card = await self._planner.card_for(
+            Place(home.model_id, Workload(), Constraints()), replace(instance, placement=home)
+        )
+        everyone = with_memory_of(node.mesh.topology(), instance.instance_id)
+        among = everyone.without(everyone.by_id.keys() - steady)
+        tokens = max((report.cached_tokens for report in instance.reports if report and report.sessions), default=0)
+        if plans := await self._in_memory(placement, home, card, among, tokens):
+            seconds = move_seconds(placement, plans[0].placement, everyone, card, tokens)
+            placed = await self._planner.move(instance, plans, seconds)
+            where = ", ".join(map(node.called, placed.placement.node_ids))
+            log.info("%s returns from the disk to the memory of %s", home.model_id, where)
+            await end_old_epoch(node, self._planner, instance, placed.epoch)
+
+    async def _in_memory(
+        self, placement: Placement, home: Placement, card: ModelCard, among: Topology, tokens: int
+    ) -> list[Plan]:
+        """The earlier seats if they hold the running `tokens`. Otherwise any that hold the pool of `placement`."""
+        chunk_tokens = self._node.settings.prefill_chunk_tokens
+        workload = Workload(placement.context_tokens, placement.concurrency, draft=home.draft, images=placement.vision)
+        if among.by_id.keys() >= {*home.node_ids} and not uses_any(home, among.blocked):
+            same = replace(home, channel=DIRECT, draft=card.draft.model_id if card.draft else "")
+            same = grown(
+                replace(same, vision=home.vision or placement.vision),
+                placement.pool_tokens,
+                among.nodes,
+                card,
+                chunk_tokens,
+            )
+            # Without a further node, a smaller pool is what has sent the conversation to the disk.
+            least_tokens = placement.pool_tokens if {*home.node_ids} <= {*placement.node_ids} else tokens + 1
+            query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
+            if same.pool_tokens >= least_tokens and (plan := await self._node.in_thread(partial(checked, query, same))):
+                return [plan]
+        constraints = replace(Constraints.like(home), disk_experts="last" if home.allows_disk_experts else "")
+        preview = await self._candidates.preview(
+            among, card, workload, constraints, settling=Settling(home, leaves_room=True)
+        )
+        plans = (each for each in preview.plans if not uses_any(each.placement, among.blocked))
+        return [replace(each, placement=replace(each.placement, is_fixed=home.is_fixed)) for each in plans]
