@@ -6,7 +6,7 @@ events (`TextPiece`, `Ended`, `Waiting`, errors). The dialect encodes them in th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
@@ -234,6 +234,10 @@ class Dialect(Protocol):
     def failed(self, error: MeshinferError) -> bytes:
         """The end of a failed stream. Clients must be able to tell it from a complete one."""
         return data_event(openai_body(error))  # without [DONE], which means that the response is complete
+
+    def warn(self, warnings: Sequence[str]) -> None:
+        """Take warnings that arose after `begin`. Most protocols have no place for them."""
+        del warnings
 
     def sign_of_life(self, waiting: Waiting | None) -> bytes:
         if waiting is None:

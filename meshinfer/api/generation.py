@@ -65,6 +65,7 @@ MAX_SESSIONS_OF_REQUEST = 8
 wait longer for this node."""
 _REQUESTS_PER_TURN = 128
 """Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
+FROM_DISK = "a laptop is away, so this model reads its experts from disk, and is slower until that laptop is back"
 _MOST_WARNINGS = 8
 """More would not fit into a header."""
 
@@ -129,15 +130,16 @@ class Generation:
         self._completion_tokens = 0
         self._cached_tokens = 0
         self._dropped_messages = 0
-        self._warnings = list(ask.warnings)
+        self.warnings = list(ask.warnings)
+        """All so far, the oldest first."""
         self._answers: list[TextAnswer] = []
 
     @property
     def usage(self) -> Usage:
         """Number of tokens so far."""
         reasoning_tokens = sum(answer.reasoning_tokens for answer in self._answers)
-        warnings = self._warnings[-_MOST_WARNINGS:]
-        if more := len(self._warnings) - len(warnings):
+        warnings = self.warnings[-_MOST_WARNINGS:]
+        if more := len(self.warnings) - len(warnings):
             warnings.append(f"and {more} more")
         return Usage(
             self._prompt_tokens,
@@ -184,7 +186,7 @@ class Generation:
         needed = [part.param for part in question_parts(self.ask.messages)]
         reason = f"{card.model_id} does not accept images"
         if card.vision is not None:
-            read = await self._images.read(sources, set(needed), self._warnings.append)
+            read = await self._images.read(sources, set(needed), self.warnings.append)
             self.ask = replace(self.ask, messages=without_unreadable(self.ask.messages, map(bool, read)))
             try:
                 return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
@@ -198,7 +200,7 @@ class Generation:
                 f"'{needed[0]}' is an image, and {reason}",
                 do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
             )
-        self._warnings += (left_out(source.param, reason) for source in sources_in(self.ask.messages))
+        self.warnings += (left_out(source.param, reason) for source in sources_in(self.ask.messages))
         self.ask = replace(self.ask, messages=without_images(self.ask.messages))
         return ()
 
@@ -365,13 +367,13 @@ class Generation:
         explain = partial(self.recent_prompts.explain, ask, ids, dropped, self.client_key_id, stores=self.stores_cache)
         if explanation := await trio.to_thread.run_sync(explain, abandon_on_cancel=True):
             log.info("%s: %s", ask.model_id, explanation)
-            self._warnings.append(explanation)
+            self.warnings.append(explanation)
 
     async def _thinking_budget(self, model: TextSide) -> ThinkingBudget | None:
         if self.ask.thinking_budget is None:
             return None
         if self.ask.prompts and "thinking_budget" in self.given:
-            self._warnings.append(left_out("thinking_budget", "only a chat has reasoning"))
+            self.warnings.append(left_out("thinking_budget", "only a chat has reasoning"))
         return await trio.to_thread.run_sync(budget_of, self.ask, model, abandon_on_cancel=True)
 
     def _generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
@@ -416,7 +418,7 @@ class Generation:
             has_grammar=bool(request.grammar),
         )
         self._answers.append(answer)
-        check = OutputCheck(self.ask, self._warnings.append)
+        check = OutputCheck(self.ask, self.warnings.append)
         started_at = loaded_at = trio.current_time()
         first_token_at: float | None = None
         token_times = list[float]()
@@ -431,6 +433,8 @@ class Generation:
                     match event:
                         case Generated(node_ids=node_ids, helper_ids=helpers):
                             clock.token()
+                            if event.is_from_disk and FROM_DISK not in self.warnings:
+                                self.warnings.append(FROM_DISK)
                             first_token_at = first_token_at or trio.current_time()
                             self._completion_tokens += 1
                             if event.drafts:

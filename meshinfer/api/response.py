@@ -92,7 +92,7 @@ class GenerationResponse:
     async def _stream(self, events: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
         silence = self._settings.api_first_token_wait_seconds
         waiting: Waiting | None = None
-        begun = False
+        begun, warned = False, 0
         deadline = trio.current_time() + silence
         while True:
             event = await _receive_before(events, deadline)
@@ -114,7 +114,10 @@ class GenerationResponse:
                 return await out.end()
             else:
                 start = b"" if begun else self._dialect.begin(self._generation.usage)
-                begun = True
+                warnings = self._generation.warnings
+                if begun and warnings[warned:]:
+                    self._dialect.warn(warnings[warned:])
+                begun, warned = True, len(warnings)
                 if isinstance(event, TextPiece):
                     waiting = None
                     assert self._generation.model is not None

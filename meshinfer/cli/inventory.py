@@ -118,7 +118,7 @@ def ps(
     named = {each["node_id"]: each for each in awaited} | nodes
     names = map(mesh_names(url, api_key).name_of_id, (each["model_id"] for each in instances)) if instances else ()
     for each, name in zip(instances, names, strict=True):
-        state = waiting_text(each["model_id"], awaited) or _state(each)
+        state = waiting_text(each["model_id"], awaited) or _state(each) + ", from disk" * each.get("from_disk", False)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)
         size = sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])

@@ -66,6 +66,7 @@ def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
         ]
         lines += [
             f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
+            + (f". It waits instead of running from disk, because {why}" if (why := lost.get("not_from_disk")) else "")
             for lost in loss["instances"]
             if lost["model_id"] not in loss["models"]
         ]

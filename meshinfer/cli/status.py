@@ -13,7 +13,7 @@ from rich.padding import Padding
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.base.units import format_bytes, format_rate, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
@@ -28,6 +28,7 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
 _EXTRA = "This is an extra instance for parallel requests. It is freed when it is idle, or when its memory is needed."
+_FROM_DISK = "A laptop is away, so experts are read from disk. The model returns to memory when that laptop is back."
 _DISK_COLUMNS = {
     "model_bytes": "WHOLE MODELS",
     "layer_bytes": "OWN LAYERS",
@@ -105,7 +106,9 @@ def mesh(
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
-        lines = [_EXTRA] if instance["instance_id"] in extra_ids else lines
+        lines = (
+            [_FROM_DISK] if instance.get("from_disk") else [_EXTRA] if instance["instance_id"] in extra_ids else lines
+        )
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
     for each in awaited:
         why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
@@ -277,9 +280,15 @@ def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
     for each in failovers:
         if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
             backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
-            pause = f"{each['model_id']} pauses for about {format_wait(each['pause_seconds'])}"
+            disk = each.get("from_disk")
+            seconds = each["pause_seconds"] + (disk["wait_seconds"] if disk else 0)
+            pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
             pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
             pause += ", with a smaller KV cache afterwards" if each.get("shrinks_cache") else ""
+            rate = each.get("tokens_per_second")
+            pause += ", then goes on from disk" if disk else ", then goes on" if rate else ""
+            pause += f" at about {format_rate(rate)} tokens/s" if rate else ""
+            pause += f", up to {disk['longest_tokens']:,} tokens" if disk else ""
             yield f"without {name_of(each['node_id'], nodes)}, {pause}: {'; '.join(backups)}"
 
 

@@ -519,6 +519,7 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "state": instance.state,
         "progress": instance.progress,
         **({"seconds_left": instance.seconds_left} if instance.seconds_left else {}),
+        **({"from_disk": True} if instance.placement.stands_in_for else {}),
         "error": instance.error,
         "seats": seats,
         "placement": placement_to_json(instance.placement),

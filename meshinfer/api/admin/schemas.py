@@ -51,12 +51,15 @@ class SpeculationAnswer(TypedDict):
 
 
 class InstanceAnswer(TypedDict):
+    """With `from_disk`, it reads experts from a disk until the mesh has the memory again."""
+
     instance_id: str
     model_id: str
     epoch: int
     state: Literal["placing", "loading", "ready", "broken"]
     progress: float
     seconds_left: NotRequired[int]
+    from_disk: NotRequired[bool]
     error: str
     seats: list[SeatAnswer]
     placement: Placement

@@ -265,6 +265,9 @@ class ChatDialect(OpenAiDialect):
         self._once = self._dropped(usage)
         return b""
 
+    def warn(self, warnings: Sequence[str]) -> None:
+        self._once = self._once | {"warnings": [*self._once.get("warnings", ()), *warnings]}
+
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         logprobs = self._logprobs(piece.delta, model)
         continued, new = calls_around_text(piece.delta)

@@ -58,7 +58,7 @@ export async function ask(body, signal, update) {
     const event = JSON.parse(data);
     if (event.error) throw new ApiError(event.error.message, 200, event.error.code);
     if (event.dropped_messages) change({ dropped: event.dropped_messages });
-    if (event.warnings) change({ warnings: event.warnings });
+    if (event.warnings) change({ warnings: [...(answer.warnings ?? []), ...event.warnings] });
     names = event.nodes ?? names;
     if (event.usage) tokens = event.usage.completion_tokens;
     const choice = event.choices[0];

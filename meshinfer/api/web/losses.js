@@ -1,17 +1,18 @@
 // How long the loss of each node would pause the models, and what the mesh would lose: good to know before a lid is closed.
 // Also the layers that it has lost already.
 
-import { count, layerRanges, listed, seconds, shortModel } from "./format.js";
+import { count, layerRanges, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
 import { usePolled } from "./polling.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
 
-function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts = [], shrinks_cache: shrinks }) {
+function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts = [], shrinks_cache: shrinks, from_disk: disk, tokens_per_second: rate }) {
   const backups = [...new Set(seats.map(backup))].join("; ");
   const costs = `${evicts.length ? ` and evicts ${listed(evicts.map(shortModel))}` : ""}${shrinks ? ", with a smaller KV cache afterwards" : ""}`;
-  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected))}${costs}: ${backups}.`;
+  const after = `${disk ? ", then goes on from disk" : rate ? ", then goes on" : ""}${rate ? ` at about ${speed(rate)}` : ""}${disk ? `, up to ${count(disk.longest_tokens, "token")}` : ""}`;
+  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected + (disk?.wait_seconds ?? 0)))}${costs}${after}: ${backups}.`;
 }
 
 function backup({ backup_node_id: node, has_replica: hasReplica, behind_tokens: behind, standby }) {
@@ -19,6 +20,8 @@ function backup({ backup_node_id: node, has_replica: hasReplica, behind_tokens: 
   const replica = `has ${hasReplica ? "a" : "no"} replica of its cache${hasReplica && behind ? `, ${count(behind, "token")} behind` : ""}`;
   return `${nodeName(node)} ${standby === "ready" ? "is on standby and " : ""}${replica}`;
 }
+
+const waits = (why) => (why ? `. It waits instead of running from disk, because ${why}.` : "");
 
 export function Losses() {
   const { nodes, models, instances } = useLive();
@@ -34,7 +37,7 @@ export function Losses() {
     ...Object.entries(loss.layers).map(([model, ranges]) => `${nodeName(id)} has the only copy of ${layerRanges(ranges)} of ${shortModel(model)}.`),
     ...loss.instances
       .filter((one) => !loss.models.includes(one.model_id))
-      .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}`),
+      .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}${waits(one.not_from_disk)}`),
   ]);
   lines.unshift(...failovers.filter((one) => one.pause_seconds !== null).map(pause));
   const missing = Object.entries(lost).map(([model, ranges]) => {
