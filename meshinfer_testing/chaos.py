@@ -50,6 +50,7 @@ Deed = Literal[
     "damage blocks",
     "delay blocks",
     "fill cache",
+    "break disk",
     "starve runner",
     "refuse memory",
     "slow down",
@@ -90,6 +91,7 @@ Clocks:
 The prefix cache on disk, in simulations only:
 - lose blocks, damage blocks: about half of the node's files vanish, or get a wrong byte. Its index still lists them.
 - delay blocks: each of its fetches takes 5 s longer. fill cache: its disk has no room for further blocks.
+- break disk: experts cannot be read from it, by running seats or by new ones.
 
 On real machines only:
 - starve runner: the kernel's out-of-memory killer ends the runner. refuse memory: the runner's next allocation fails.
@@ -124,6 +126,8 @@ class Fault:
     moment: Moment = "token k"
     seconds: float = math.inf
     """Time until the fault is undone: a killed node is restarted, a stopped one resumed, a cut healed. Infinite: never."""
+    later_seconds: float = 0.0
+    """Time from its moment until it is made. Only the simulation has it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +164,8 @@ class Scenario:
     """The prompts begin with two images, of which they share the first. The second is bidirectional."""
     refuses_new: bool = False
     """Requests that arrive during the fault may be refused. The first client's has begun by then."""
+    has_experts: bool = False
+    """The model is a mixture of experts with slow steps, so it can go on from a disk, and return during an answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,6 +320,56 @@ def gap_scenarios() -> tuple[Scenario, ...]:
     both = {"stop first, and kill last": (Fault("stop", "first", seconds=40.0), Fault("kill", "last", seconds=25.0))}
     return tuple(
         Scenario(f"no spare memory: {name}", made, nodes=3, refuses_new=True) for name, made in (named | both).items()
+    )
+
+
+def disk_scenarios() -> tuple[Scenario, ...]:
+    """As `gap_scenarios`, for a model that fails over to experts on a disk. A silent node causes the switch after 30 s, and a
+    killed one after 5 s. The return begins 30 s after the node's.
+    """
+    deeds: tuple[Deed, ...] = ("cut off", "stop", "kill")
+    parts: tuple[Part, ...] = ("first", "middle", "last", "planner")
+    faults: dict[str, tuple[Fault, ...]] = {
+        f"{deed} {part} for {seconds:.0f} s": (Fault(deed, part, seconds=seconds),)
+        for deed in deeds
+        for part in parts
+        for seconds in (20.0, 31.0, 50.0)
+    }
+    away, holders = Fault("kill", "last", seconds=15.0), parts[:2]
+
+    def of_holders(deed: Deed, seconds: float = math.inf, later_seconds: float = 0.0) -> tuple[Fault, ...]:
+        return tuple(Fault(deed, part, "first token", seconds, later_seconds) for part in holders)
+
+    faults |= {
+        "kill last for good": (Fault("kill", "last"),),
+        "last leaves": (Fault("leave", "last"),),
+        "kill last at prefill": (Fault("kill", "last", "prefill", 40.0),),
+        "kill last, and then middle": (
+            Fault("kill", "last", seconds=60.0),
+            Fault("kill", "middle", "token k", 30.0, 20.0),
+        ),
+        "kill last, and the runner of its replacement": (away, Fault("kill runner", "replacement", later_seconds=10.0)),
+        "kill last, and again before the return": (away, replace(away, later_seconds=35.0)),
+        "kill last, and again during the return": (away, replace(away, later_seconds=46.5)),
+        "kill last, and stop it after the return": (away, Fault("stop", "last", "token k", 70.0, 52.0)),
+        "kill last, and all disks are full": (*of_holders("fill cache"), away),
+        "kill last, and all disks fail": (*of_holders("break disk"), replace(away, seconds=60.0)),
+        "kill last, and all disks fail after the switch": (
+            *of_holders("break disk", later_seconds=30.0),
+            replace(away, seconds=60.0),
+        ),
+    }
+    return tuple(
+        Scenario(
+            f"experts on disk: {name}",
+            made,
+            nodes=3,
+            outlasts=True,
+            has_blocks=True,
+            refuses_new=True,
+            has_experts=True,
+        )
+        for name, made in faults.items()
     )
 
 

@@ -21,12 +21,12 @@ from typing import Any, cast
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
 from meshinfer.planning.replicas import replica_node
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
+from meshinfer.testing.cards import model_card, with_experts
 from meshinfer.testing.clocks import (
     NodeClocks,
     later_clock,
@@ -35,6 +35,7 @@ from meshinfer.testing.clocks import (
     sleep_until_shared,
 )
 from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.testing.engine import FakeRunner
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
 from meshinfer.testing.fake_channel import certificate_of
@@ -45,6 +46,7 @@ from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.images import Image
 from meshinfer.wire.messages import LEASE, Place
 from meshinfer.wire.requests import Finished, Generated, Waiting
+from meshinfer.wire.runner_control import RunnerFailed
 from meshinfer_testing.chaos import (
     FREED_SECONDS,
     HOUR_SECONDS,
@@ -77,6 +79,8 @@ BLOCKS_WORKLOAD = replace(WORKLOAD, context_tokens=BLOCKS_PROMPT_TOKENS + LONG_T
 LATE_SECONDS = 5.0
 SECOND_MODEL = ModelId("phantom/second")
 DEADLINE_SECONDS = 120.0
+DISK_DEADLINE_SECONDS = 600.0
+"""For a scenario that `has_experts`. It covers the return too."""
 PLACING_SECONDS = 10.0
 """Time limit for a fault to be noticed and for a new placement to begin."""
 
@@ -106,6 +110,7 @@ def play(
         model = model_card((8 * MIB,) * 8, tensor_degrees=(scenario.stages,) if form.strategy == "tensor" else ())
         if scenario.is_recurrent:
             model = replace(model, layers=tuple(replace(layer, state_elements=16) for layer in model.layers))
+        model = with_experts(model) if scenario.has_experts else model
         model = replace(model, vision=SMALL_ENCODER) if scenario.has_images else model
         model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
@@ -113,7 +118,7 @@ def play(
         cluster = Cluster(
             rng,
             memory_bytes=NODE_BYTES,
-            speed=SPEED,
+            speed=replace(SPEED, step_seconds=0.1) if scenario.has_experts else SPEED,
             clocks=clocks,
             model=model,
             others=others,
@@ -134,6 +139,7 @@ class _Run:
     def __init__(self, scenario: Scenario, seed: int, cluster: Cluster, rng: random.Random, form: Form) -> None:
         self.scenario, self.seed, self.cluster, self.rng, self.form = scenario, seed, cluster, rng, form
         self.workload = SMALL_WORKLOAD if scenario.grows else BLOCKS_WORKLOAD if scenario.has_blocks else WORKLOAD
+        self.deadline_seconds = DISK_DEADLINE_SECONDS if scenario.has_experts else DEADLINE_SECONDS
         self.witness = StepWitness(cluster)
         self.dead: set[NodeId] = set()
         """Killed nodes that were not restarted."""
@@ -151,6 +157,7 @@ class _Run:
         self._k = rng.randrange(1, TOKENS * 3 // 4)
         self._session: SessionId
         """The session of the first client."""
+        self._broken_disks: set[NodeId] = set()
         self._orphaned: set[str] = set()
         """Violations by runners that computed for a vanished origin."""
         self._connections: dict[NodeId, list[tuple[trio.CancelScope, ObservedAnswer]]] = defaultdict(list)
@@ -196,7 +203,9 @@ class _Run:
                     nursery.start_soon(self._client, index, origin, count)
                 nursery.start_soon(self._prelude)
             await sleep_until_shared(self.over_at)
+            stays = await self._await_return()
             settled, rest = await come_to_rest(cluster, before, self._live)
+            rest += stays
             rest += await self._serves_again() if self.scenario.ends == "error" else []
             watching.cancel_scope.cancel()
         violations = [v for answer in self.answers for v in answer_violations(answer, self._ends(answer))] + rest
@@ -254,7 +263,7 @@ class _Run:
         if index:
             await trio.sleep(random.Random(seed).uniform(0, 0.5))  # noqa: S311 - it replays
         answer = ObservedAnswer(
-            name, exact_answer(exact_prompt(*images, prompt)[0], seed, count), DEADLINE_SECONDS, shared_time()
+            name, exact_answer(exact_prompt(*images, prompt)[0], seed, count), self.deadline_seconds, shared_time()
         )
         self.answers.append(answer)
         if origin.node_id in self.dead:  # the connection is refused
@@ -268,7 +277,7 @@ class _Run:
         """Ask and record the events of the answer, as the HTTP API would."""
         model_id = SECOND_MODEL if self.scenario.evicts and answer.client in CLIENTS[::2] else None
         request = self.cluster.request(
-            prompt, len(answer.expected), seed, DEADLINE_SECONDS, model_id=model_id, workload=self.workload
+            prompt, len(answer.expected), seed, self.deadline_seconds, model_id=model_id, workload=self.workload
         )
         request = with_prompt(request, *images, prompt)
         if answer.client == "first":
@@ -358,6 +367,8 @@ class _Run:
 
     async def _do(self, fault: Fault) -> None:
         """Make the fault if it is possible, and undo it when its time is over."""
+        if fault.later_seconds:
+            await trio.sleep(fault.later_seconds)
         targets = self.cast.targets(fault)
         if not targets or (fault.moment == "repair" and self._is_repaired):
             return
@@ -388,6 +399,8 @@ class _Run:
                 node.clocks.wall_ahead_seconds += self.rng.choice((HOUR_SECONDS, -HOUR_SECONDS))
             case "lose blocks" | "damage blocks" | "delay blocks" | "fill cache":
                 self._harm_cache(node, fault)
+            case "break disk":
+                self._break_disk(node.node_id)
             case "cut off":
                 network.cut([node.node_id], everyone)
             case "deafen":
@@ -422,6 +435,18 @@ class _Run:
         else:
             network.heal()
         log.info("%.3f: %s %s is over", shared_time(), fault.deed, fault.part)
+
+    def _break_disk(self, node_id: NodeId) -> None:
+        fabric, error = self.cluster.fabric, "the experts cannot be read: Input/output error"
+
+        def readers(node: NodeId) -> list[FakeRunner]:
+            seats = ((each, each.seat) for each in fabric.runners_of(node) if node in self._broken_disks)
+            return [each for each, it in seats if it and it.placement.seats[it.seat_index].offload.disk_expert_layers]
+
+        self._broken_disks.add(node_id)
+        fabric.load_failure = lambda node: RunnerFailed(CorruptModel.code, error) if readers(node) else None
+        for runner in readers(node_id):
+            runner.die(error)
 
     def _harm_cache(self, node: SimNode, fault: Fault) -> None:
         store, model, sync = node.block_store, self.cluster.model, node.serving.cache_sync
@@ -475,6 +500,21 @@ class _Run:
         self.cluster.kill(node)
 
     # --- checks at the end ----------------------------------------------------------------------
+
+    async def _await_return(self) -> list[str]:
+        """Wait until no instance stands in for a node that is back, and return the violations."""
+
+        def is_in_memory() -> bool:
+            instances = [each for node in self._live() for each in node.instances()]
+            return not any(each.placement.stands_in_for or each.state != "ready" for each in instances)
+
+        if self.dead or not self.scenario.has_experts:
+            return []
+        try:
+            await self.cluster.until(is_in_memory, DISK_DEADLINE_SECONDS)
+        except trio.TooSlowError:
+            return ["5: all nodes are back, but the model does not return to their memory"]
+        return []
 
     async def _serves_again(self) -> list[str]:
         """Restart the dead nodes, ask the origin that had refused its client again, and return the violations."""

@@ -58,6 +58,7 @@ from meshinfer_testing.chaos import (
     Outcome,
     Scenario,
     cache_scenarios,
+    disk_scenarios,
     firewall_scenarios,
     gap_scenarios,
     machine_scenarios,
@@ -360,7 +361,14 @@ def main() -> int:
 
     chosen = [
         scenario
-        for scenario in (*scenarios(), *memory_scenarios(), *cache_scenarios(), *gap_scenarios(), *firewall_scenarios())
+        for scenario in (
+            *scenarios(),
+            *memory_scenarios(),
+            *cache_scenarios(),
+            *gap_scenarios(),
+            *disk_scenarios(),
+            *firewall_scenarios(),
+        )
         if is_chosen(scenario)
     ]
     report, began = Report(), time.monotonic()

@@ -29,6 +29,7 @@ from meshinfer_testing.chaos import (
     Part,
     Scenario,
     cache_scenarios,
+    disk_scenarios,
     faults_not_made,
     gap_scenarios,
     holder_now,
@@ -148,6 +149,16 @@ GAPS = {scenario.name: scenario for scenario in gap_scenarios()}
 @pytest.mark.parametrize("name", slow_except(list(GAPS), ["no spare memory: stop first, and kill last"]))
 def test_gaps_without_spare_memory_keep_the_promises(name: str) -> None:
     outcome = play(GAPS[name], 0)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+ON_DISK = {scenario.name.removeprefix("experts on disk: "): scenario for scenario in disk_scenarios()}
+USUAL_ON_DISK = ["stop middle for 50 s", "kill last, and all disks are full", "kill last, and all disks fail"]
+
+
+@pytest.mark.parametrize("name", slow_except(list(ON_DISK), USUAL_ON_DISK))
+def test_failovers_to_the_disk_keep_the_promises(name: str) -> None:
+    outcome = play(ON_DISK[name], 0)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 

@@ -60,7 +60,7 @@ async def load(cluster: Cluster, model: ModelCard, on: Sequence[int]) -> None:
 
 
 @asynccontextmanager
-async def responding(cluster: Cluster) -> AsyncGenerator[Response]:
+async def responding(cluster: Cluster, begin_seconds: float = 30.0) -> AsyncGenerator[Response]:
     """Enters in the middle of a response at the first node, and exits at its end."""
     response = Response()
 
@@ -77,7 +77,7 @@ async def responding(cluster: Cluster) -> AsyncGenerator[Response]:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
-        await cluster.until(lambda: len(response.tokens) > 10)
+        await cluster.until(lambda: len(response.tokens) > 10, begin_seconds)
         yield response
 
 
