@@ -30,6 +30,7 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -58,6 +59,8 @@ WORDS = range(300, 49_000)
 LEAST_VARIETY = 0.7
 """Of the tokens of a response, this share must differ. Repeated tokens choose the same experts, which would fake cache hits."""
 PREFILL_SECONDS, PATIENCE_SECONDS, IDLE_SECONDS = 3600.0, 300.0, 20.0
+REPORT_SECONDS = 3.0
+"""Runners report their counters every 2 s."""
 SAMPLE_EXTENTS = 512
 
 
@@ -187,6 +190,7 @@ class Run:
         cut = (f"{self.group.name_of(seat['node_id'])} {seat['start']}–{seat['end'] - 1}" for seat in seats)
         self.facts["layers before the failover"] = ", ".join(cut)
         evict(self.weights)
+        self.respond(SHORT_TOKENS)  # warm-up
         self.resident["mlx", SHORT_TOKENS] = self.rounds(SHORT_TOKENS)
         if "failover" in self.given.only:
             self.resident["mlx", self.given.prompt] = self.rounds(self.given.prompt, PREFILL_SECONDS)
@@ -194,22 +198,27 @@ class Run:
     def fail_over(self) -> None:
         a, b = self.group.agents["a"], self.group.agents["b"]
 
+        def replicas() -> list[dict[str, Any]]:
+            return [each for each in get(a, "/cache")["replicas"] if each["node_id"] == b.node_id]
+
         def is_current() -> bool:
-            replicas = [each for each in get(a, "/cache")["replicas"] if each["node_id"] == b.node_id]
             return any(
-                (each["tokens"] or 0) > self.given.prompt - BLOCK_TOKENS and each["behind_tokens"] < BLOCK_TOKENS
-                for each in replicas
+                each["behind_tokens"] is not None and each["behind_tokens"] < BLOCK_TOKENS for each in replicas()
             )
 
         def kill() -> None:
             self.group.kill("b")
             evict(self.weights)  # b shares the file, and the pages that it has read do not count against a's limit
 
-        wait_for("a's replica is current", PATIENCE_SECONDS / 5, is_current)
+        time.sleep(REPORT_SECONDS)
+        with suppress(AgentGroupError):  # the tokens that are computed again will show it
+            wait_for("a's replica is current", PATIENCE_SECONDS / 5, is_current)
+        for each in replicas():
+            note(f"  b's replica has {each['tokens']} tokens, and is {each['behind_tokens']} behind")
         evict(self.weights)
         response = self.respond(self.given.prompt, fault=kill)
         self.facts["pause"] = f"{max(after - before for before, after in itertools.pairwise(response.times)):.1f} s"
-        time.sleep(3)  # runners report every 2 s
+        time.sleep(REPORT_SECONDS)
         self.facts["tokens computed again"] = str(
             max(each["recomputed_tokens"] for each in get(a, "/state")["runners"])
         )
@@ -386,7 +395,7 @@ def cold_read_rate(path: Path) -> float:
     starts = random.sample(range(0, path.stat().st_size, EXTENT_BYTES), SAMPLE_EXTENTS)
     with path.open("rb") as file, ThreadPoolExecutor(READERS) as threads:
         began = time.monotonic()
-        total = sum(threads.map(lambda start: len(os.pread(file.fileno(), EXTENT_BYTES, start)), starts))
+        total = sum(map(len, threads.map(partial(os.pread, file.fileno(), EXTENT_BYTES), starts)))
         return total / (time.monotonic() - began)
 
 
