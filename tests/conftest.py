@@ -55,6 +55,8 @@ LONG_FILES = (
     "e2e/test_failing_devices.py",
     "e2e/test_sharing.py",
     "e2e/test_coding_agents.py",
+    "e2e/test_disk_failover.py",
+    "sim/test_disk_failover.py",
 )
 """Each takes over a minute, so they start in the first half. A process reserves up to three files, which no other can take."""
 

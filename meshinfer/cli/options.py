@@ -299,7 +299,7 @@ ExpertsOnDiskOption = Annotated[
     bool,
     typer.Option(
         "--experts-on-disk",
-        help="If a mixture of experts does not fit otherwise, leave some experts memory-mapped on the disk. Slow; needs llama.cpp.",
+        help="If a mixture of experts does not fit otherwise, read some experts from the disk. That is slower.",
     ),
 ]
 ModelOption = Annotated[

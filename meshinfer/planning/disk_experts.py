@@ -10,7 +10,6 @@ A node's memory goes to these, in order:
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import reduce
@@ -105,7 +104,6 @@ def with_experts_on_disk(
 def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens: int, slots: range) -> Placement:
     """Give the node's free memory to the experts of its seats. Those of llama.cpp come first: they may use a GPU."""
     own = [seat for seat in placement.seats if seat.node_id == node.node_id]
-    alone = replace(placement, seats=tuple(own))
     plain = without_mtp(with_vision(card, wanted=placement.vision))
     pool = placement.context_tokens, placement.concurrency, placement.chunk_tokens or usual_tokens, placement.kv_format
     for index, seat in enumerate(own):
@@ -114,19 +112,14 @@ def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens:
             left = reduce(beside, memory_in_turn(card, others, [node], usual_tokens), node)
             offloads = Offloads(LlamaNeeds(plain, *pool, placement.snapshots), left, allows_disk=True)
             own[index] = replace(seat, offload=next(offloads.fitting(seat.start, seat.end), seat.offload))
-            alone = replace(placement, seats=tuple(own))
-
-    def with_count(count: int) -> Placement:
-        return _changed(
-            alone, {node.node_id}, lambda it: _with_slots(it, count) if it.offload.expert_slots else it.offload
+    by_start = {seat.start: seat.offload for seat in own}
+    if cached := [seat for seat in own if seat.offload.expert_slots]:
+        full = reduce(beside, memory_in_turn(card, replace(placement, seats=tuple(own)), [node], usual_tokens), node)
+        slot_bytes = sum(
+            it.expert.resident(node.arithmetic) for seat in cached for it in card.layers[seat.start : seat.end]
         )
-
-    def is_too_many(count: int) -> bool:
-        return bool(lacking_memory(card, with_count(count), [node], usual_tokens))
-
-    if slots:
-        alone = with_count(slots[max(0, bisect_left(slots, True, key=is_too_many) - 1)])
-    by_start = {seat.start: seat.offload for seat in alone.seats}
+        count = min(slots[0] + full.memory_free_bytes // max(1, slot_bytes), slots[-1])
+        by_start |= {seat.start: _with_slots(seat, count) for seat in cached}
     return _changed(placement, {node.node_id}, lambda seat: by_start[seat.start])
 
 

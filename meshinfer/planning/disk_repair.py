@@ -12,15 +12,14 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_rate
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.disk_experts import as_if_resident, with_experts_on_disk
 from meshinfer.planning.engine_choice import is_measured
-from meshinfer.planning.engines import engines_on
+from meshinfer.planning.engines import MLX_ALONE, engines_on
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
 from meshinfer.planning.placement_check import predict_placement, validate_placement
 from meshinfer.planning.plan import Plan
@@ -30,7 +29,7 @@ from meshinfer.planning.stored_layers import stores
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 LEAST_TOKENS_PER_SECOND = 1.0
 """Below this, a response of 600 tokens takes longer than the default wait for the node."""
@@ -62,42 +61,25 @@ class DiskRepair:
     unfit: Collection[NodeId] = ()
     """Nodes whose runners keep failing."""
 
-    @property
-    def obstacle(self) -> str:
-        """Why no context could run from a disk, as a clause. Empty if some may."""
-        if not any(layer.experts for layer in self.card.layers):
-            return "it has no experts"
-        if earlier := [node.name for node in self.left.nodes if node.fails_over_to_disk is None]:
-            return f"{min(earlier)} runs an earlier release"
-        if not self._able:
-            return "`failover_to_disk` is off" if self.left.nodes and not self.unfit else "no other laptop can run it"
-        if not reads_experts_from_disk(self.card) and DEFAULT_ENGINE in self.old.engines:
-            return "MLX cannot read its experts one by one"
-        return "" if self._takers else "no other laptop has the lost layers' files"
+    def best(self, tokens: int) -> Plan | str:
+        """The repair for a conversation of `tokens`, or why there is none. Its pool is the largest that costs little speed."""
+        if isinstance(fastest := self._fastest(tokens), str):
+            return fastest
+        seats, least = fastest
+        larger = filter(None, (self._with_pool(seats, tokens, each) for each in self._pools(tokens)[:-1]))
+        return next((it for it in larger if not worth_moving(_token_seconds(it), _token_seconds(least))), least)
 
-    def best(self, tokens: int, only_on: NodeId | None = None) -> Plan | str:
-        """The repair for a conversation of `tokens`, or why there is none."""
-        if why := self.obstacle:
-            return why
-        takers = [each for each in self._takers if only_on in {None, each.node_id}]
-        found = [plan for taker in takers if (plan := self._on(taker, tokens))]
-        if not found:
-            return "its other weights and its KV cache do not fit"
-        best = found[0]
-        for other in found[1:]:
-            best = other if worth_moving(_token_seconds(best), _token_seconds(other)) else best
-        rate = self._known_rate(best, tokens)
-        if rate < LEAST_TOKENS_PER_SECOND and not self.old.allows_disk_experts:
-            return f"it would decode {format_rate(rate)} tokens/s"
-        return best
+    def why_not(self, tokens: int, only_on: NodeId | None = None) -> str:
+        """Why a conversation of `tokens` has no repair, as a clause. Empty if it has one."""
+        return found if isinstance(found := self._fastest(tokens, only_on), str) else ""
 
     def longest_tokens(self) -> int:
         """The longest conversation that has a repair."""
         limit = context_limit(self.card)
-        contexts = [*range(CONTEXT_STEP, limit, CONTEXT_STEP), limit]
-        if isinstance(self.best(limit), Plan):
+        if not self.why_not(limit):
             return limit
-        count = bisect_left(contexts, True, key=lambda tokens: isinstance(self.best(tokens), str))
+        contexts = range(CONTEXT_STEP, limit, 4 * CONTEXT_STEP)
+        count = bisect_left(contexts, True, key=lambda tokens: bool(self.why_not(tokens)))
         return contexts[count - 1] if count else 0
 
     def fits_memory(self, tokens: int, *, keeps_blocks: bool) -> bool:
@@ -114,6 +96,37 @@ class DiskRepair:
             return True
         seconds = prefill_seconds(as_if_resident(plan.placement), self.left, self.card, 0, tokens, self.chunk_tokens)
         return seconds > LONGEST_RECOMPUTE_SECONDS
+
+    def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], Plan] | str:
+        """The best seats, and their plan with a pool that just holds the conversation; or why there are none."""
+        if why := self._obstacle:
+            return why
+        best: tuple[list[Seat], Plan] | None = None
+        for taker, pool in product(self._takers, self._pools(tokens)[-1:]):
+            seats = self._seats(taker)
+            plan = self._with_pool(seats, tokens, pool) if only_on in {None, taker.node_id} else None
+            if plan and (best is None or worth_moving(_token_seconds(best[1]), _token_seconds(plan))):
+                best = seats, plan
+        if best is None:
+            return "its other weights and its KV cache do not fit"
+        rate = self._known_rate(best[1], tokens)
+        if rate < LEAST_TOKENS_PER_SECOND and not self.old.allows_disk_experts:
+            return f"it would decode only {format_rate(rate)} tokens/s"
+        return best
+
+    @property
+    def _obstacle(self) -> str:
+        """Why no conversation has a repair."""
+        if not any(layer.experts for layer in self.card.layers):
+            return "it is a dense model"
+        if earlier := [node.name for node in self.left.nodes if node.fails_over_to_disk is None]:
+            return f"{min(earlier)} runs an earlier release"
+        if not self._able:
+            is_off = any(not node.fails_over_to_disk for node in self.left.nodes)
+            return "the setting failover_to_disk is off" if is_off else "no other laptop can run it"
+        if not reads_experts_from_disk(self.card) and self.old.engines == MLX_ALONE:
+            return "MLX cannot read its experts one by one"
+        return "" if self._takers else "no other laptop has the files of those layers"
 
     @property
     def _able(self) -> list[NodeCard]:
@@ -138,15 +151,9 @@ class DiskRepair:
         able = (node for node in self._able if all(stores(node, self.card, it.start, it.end) for it in lost))
         return sorted(able, key=rank)[: _MOST_TAKERS if lost else 1]
 
-    def _on(self, taker: NodeCard, tokens: int) -> Plan | None:
-        """The repair with the largest pool that is nearly as fast as one that just holds the conversation."""
-        home, seats = self.old.stands_in_for or self.old, self._seats(taker)
-        sizes = pool_sizes(Workload(home.context_tokens, home.concurrency), tokens, context_limit(self.card))
-        with_pool = partial(self._with_pool, seats, tokens)
-        if not sizes or (fastest := with_pool(sizes[-1])) is None:
-            return None
-        larger = filter(None, map(with_pool, sizes[:-1]))
-        return next((it for it in larger if not worth_moving(_token_seconds(it), _token_seconds(fastest))), fastest)
+    def _pools(self, tokens: int) -> list[Workload]:
+        home = self.old.stands_in_for or self.old
+        return pool_sizes(Workload(home.context_tokens, home.concurrency), tokens, context_limit(self.card))
 
     def _seats(self, taker: NodeCard) -> list[Seat]:
         """The seats with the lost layers on `taker`, joined to its own where possible. Changed ones have no offload yet."""

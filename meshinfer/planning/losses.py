@@ -141,8 +141,8 @@ def _lost(
         return LostInstance(instance_id, card.model_id, 0, free, "no other node takes layers")
     if refusal.constraint == "engine":
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")
-    from_disk = "" if card.embedder else placed.disk_repair(topology, [without], chunk).best(workload.context_tokens)
-    if not isinstance(from_disk, str):
+    why = "" if card.embedder else placed.disk_repair(topology, [without], chunk).why_not(workload.context_tokens)
+    if not (why or card.embedder):
         return None
     if refusal.constraint == "cut" or (card.embedder and refusal.memory):  # one node must hold all of it
         need, free = refusal.memory[0].need_bytes, refusal.memory[0].free_bytes
@@ -151,4 +151,4 @@ def _lost(
     text = f"it needs {format_bytes(need)}, and {format_bytes(free)} would be free"
     if need <= free:
         text += ", but on no node or split of its layers that fits"
-    return LostInstance(instance_id, card.model_id, need, free, text, from_disk[:512])
+    return LostInstance(instance_id, card.model_id, need, free, text, why[:512])

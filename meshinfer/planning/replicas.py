@@ -98,7 +98,7 @@ def _runs_from_disk(
     nodes = (whole if each.node_id == backup.node_id else each for each in live)
     emptied = Topology.of((each.emptied for each in nodes), ())
     search = PlacedModel(card, placement).disk_repair(emptied, [seat.node_id], chunk_tokens)
-    return not isinstance(search.best(CONTEXT_STEP, only_on=backup.node_id), str)
+    return not search.why_not(CONTEXT_STEP, only_on=backup.node_id)
 
 
 def _copies(node: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard]) -> bool:

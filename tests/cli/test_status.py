@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 
 from meshinfer.cli.mesh_texts import lost_with, round_trip
-from meshinfer.cli.status import bar, mesh, nodes_table
+from meshinfer.cli.status import bar, mesh, nodes_table, pauses
 from meshinfer.topology.graph import card_to_json
 from meshinfer_testing.machine_cards import gaming_pc, macbook
 
@@ -195,6 +195,20 @@ def test_what_would_be_lost_with_a_node_is_told_once():
         "large could not be placed again without anna: it needs 9 GiB, and 8 GiB would be free",
         "large could not be placed again without ben: it needs 9 GiB, and 8 GiB would be free",
     ]
+
+
+def test_a_loss_is_said_to_mean_the_disk_or_a_wait():
+    nodes = {"a": node("anna"), "b": node("ben")}
+    seats = [{"backup_node_id": "a", "has_replica": True, "behind_tokens": 0, "standby": "none"}]
+    failover = {"model_id": "large", "node_id": "b", "pause_seconds": 5, "seats": seats, "tokens_per_second": 6.02}
+    (line,) = pauses([failover | {"from_disk": {"wait_seconds": 30, "longest_tokens": 90_000}}], nodes)
+    assert line == (
+        "without ben, large pauses for about 35 s, then goes on from disk at about 6.02 tokens/s, up to 90,000 tokens: "
+        "anna has a replica of its cache"
+    )
+    lost = {"model_id": "large", "explanation": "it needs 9 GiB", "not_from_disk": "it is a dense model"}
+    (line,) = lost_with({"b": {"models": [], "instances": [lost]}}, nodes)
+    assert line.endswith("It waits instead of running from disk, because it is a dense model")
 
 
 def test_a_draft_model_is_shown():

@@ -218,9 +218,9 @@ def with_disk(rate: float) -> Callable[[NodeCard], NodeCard]:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"model": model_card((8 * MIB,) * 8)}, "it has no experts"),
-        ({"settings": {"failover_to_disk": False}}, "`failover_to_disk` is off"),
-        ({"equip": with_disk(1e6)}, "it would decode 0."),
+        ({"model": model_card((8 * MIB,) * 8)}, "it is a dense model"),
+        ({"settings": {"failover_to_disk": False}}, "the setting failover_to_disk is off"),
+        ({"equip": with_disk(1e6)}, "it would decode only 0."),
         ({"equip": lambda card: replace(card, fails_over_to_disk=None)}, "node0 runs an earlier release"),
         ({"model": replace(MIXTURE, has_resident_experts=True)}, "MLX cannot read its experts"),
     ],

@@ -1,0 +1,89 @@
+"""Two real agents serve a mixture of experts that needs both. One is killed, and the other goes on from its disk."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from meshinfer.base.ids import ModelId
+from meshinfer.base.units import MIB
+from meshinfer.config import RUNNER_OVERHEAD_BYTES
+from meshinfer.models.store import ModelStore
+from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
+from tests import slow_except
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import HTTP, PLACE_SECONDS, get, instances, local_mesh, wait_until
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
+
+MODEL = "mixture"
+SHAPE = replace(HYBRID_MOE, layers=8, hidden=256, inner=256, heads=2, value_heads=16, routes_evenly=True)
+QUESTION = " ".join(map(str, range(100, 350)))
+"""1,000 tokens."""
+
+
+def respond(url: str, on_token: Callable[[int], None] = lambda _: None) -> tuple[str, list[str]]:
+    """The text and the warnings of a response."""
+    body = {"model": MODEL, "messages": [{"role": "user", "content": QUESTION}], "max_tokens": 200, "stream": True}
+    body |= {"temperature": 1, "seed": 1, "logit_bias": {"0": -100, "2": -100}}
+    pieces, warnings = list[str](), list[str]()
+    with HTTP.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=PLACE_SECONDS) as response:
+        for line in response.iter_lines():
+            if line.startswith("data: {"):
+                chunk = json.loads(line.removeprefix("data: "))
+                assert "error" not in chunk, chunk
+                pieces += [each["delta"].get("content") or "" for each in chunk["choices"]]
+                warnings += chunk.get("warnings", ())
+                on_token(len(pieces))
+    return "".join(pieces), warnings
+
+
+@pytest.mark.parametrize("engine", slow_except(["mlx", "llama"], ["mlx"]))
+def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, engine: str) -> None:
+    pulled = meshinfer("pull", str(write_gguf(tmp_path / f"{MODEL}.gguf", SHAPE)), home=tmp_path / "anna")
+    assert pulled.returncode == 0, pulled.stderr
+    (tmp_path / "ben" / "models").mkdir(parents=True)
+    info = ModelStore(tmp_path / "anna" / "models").info(ModelId(MODEL))
+    assert info is not None
+    memory_mib = (RUNNER_OVERHEAD_BYTES + sum(each.size_bytes for each in info.files)) // MIB
+    options = "--memory", f"{memory_mib}MiB", "--engine", engine, "--context", "2048"
+    with local_mesh(tmp_path, tmp_path, ("anna", "ben"), *options) as mesh:
+        url = mesh.url("anna")
+
+        def shown(command: str) -> str:
+            return " ".join(meshinfer(command, "--api", url).stdout.split())
+
+        def is_replicated() -> bool:
+            replicas = get(url, "/cache")["replicas"]
+            return any((each["tokens"] or 0) > 1000 and not each["behind_tokens"] for each in replicas)
+
+        undisturbed, _ = respond(url)
+        (split,) = instances(url)
+        wait_until(is_replicated, 60, "anna has a replica")
+        status = shown("status")
+        assert len(split["seats"]) == 2
+        assert "then goes on from disk" in status
+        assert "anna has the only copy" in status
+        assert not get(url, "/topology")["nodes"][mesh.node_id("ben")]["disk_use"]["replica_bytes"]
+
+        text, warnings = respond(url, lambda count: mesh.agents["ben"].kill() if count == 10 else None)
+        assert text == undisturbed if engine == "mlx" else text[:40] == undisturbed[:40]
+        assert any("from disk" in each for each in warnings)
+        assert "from disk" in shown("ps")
+        (runner,) = mesh.runners("anna")
+        assert runner["recomputed_tokens"] <= 512
+
+        mesh.start("ben")
+
+        def is_back() -> bool:
+            return [(each["placement"]["seats"], each["state"]) for each in instances(url)] == [
+                (split["placement"]["seats"], "ready")
+            ]
+
+        wait_until(is_back, PLACE_SECONDS, "the model is split again")
+        text, warnings = respond(url)
+        assert (text[:40], warnings) == (undisturbed[:40], [])
