@@ -65,7 +65,9 @@ MAX_SESSIONS_OF_REQUEST = 8
 wait longer for this node."""
 _REQUESTS_PER_TURN = 128
 """Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
-FROM_DISK = "a laptop is away, so this model reads its experts from disk, and is slower until that laptop is back"
+FROM_DISK = (
+    "this model reads its experts from disk since a laptop was lost, and is slower until the mesh has room again"
+)
 _MOST_WARNINGS = 8
 """More would not fit into a header."""
 

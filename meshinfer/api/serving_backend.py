@@ -26,7 +26,7 @@ from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
 from meshinfer.serving.model_files.registry import ModelRegistry
-from meshinfer.serving.placement.losses import losses_after, losses_now
+from meshinfer.serving.placement.losses import losses_now, with_losses
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
@@ -220,7 +220,7 @@ class ServingBackend:
     ) -> Preview:
         ask = Place(model_id, workload, constraints, replaces=replaces)
         preview = await self._serving.planner_client.eviction.preview(ask)
-        return replace(preview, losses=await losses_after(self._this_node, preview))
+        return await with_losses(self._this_node, preview)
 
     async def losses(self) -> MeshLosses:
         return await losses_now(self._this_node)

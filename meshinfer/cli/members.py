@@ -37,10 +37,8 @@ def pause(
         raise BadInput("a pause of 0 s", do="name a duration such as 30m, or none")
     url = agent_url(api, home)
     before = get(url, api_key, "/pause")
-    if before["needed_by"] and not before["paused"]:
-        warn(f"{', '.join(before['needed_by'])} cannot run without this laptop.")
-        if not yes and is_terminal(sys.stdin):
-            _confirm("Pause anyway?")
+    if not before["paused"] and _warn_of_models(before, "this laptop") and not yes and is_terminal(sys.stdin):
+        _confirm("Pause anyway?")
     with err.status(_MOVING):
         answer = request_and_wait(url, api_key, "PUT", "/pause", given(seconds=seconds))
     if as_json:
@@ -98,9 +96,17 @@ def remove(
         warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
 
 
+def _warn_of_models(answer: Any, laptop: str) -> bool:
+    """Say which models suffer without the laptop. True if any does."""
+    if needing := answer["needed_by"]:
+        warn(f"{', '.join(needing)} cannot run without {laptop}.")
+    if slowed := answer.get("from_disk"):
+        warn(f"{', '.join(slowed)} will run from disk without {laptop}, more slowly.")
+    return bool(needing or slowed)
+
+
 def _warn_of(preview: Any) -> None:
-    if preview["needed_by"]:
-        warn(f"{', '.join(preview['needed_by'])} cannot run without {preview['name']}.")
+    _warn_of_models(preview, preview["name"])
     if preview["need_code"]:
         warn(f"Last seen with an earlier release, and will need the new code: {', '.join(preview['need_code'])}.")
 

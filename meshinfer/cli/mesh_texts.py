@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.text import Text
 
-from meshinfer.base.units import format_layers, format_seconds
+from meshinfer.base.units import format_layers, format_rate, format_seconds
 from meshinfer.cli.terminal import printable
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -99,3 +99,10 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
     for seat in preview["seats"]:
         stages.setdefault((seat["start"], seat["end"]), []).append(name_of(seat["node_id"], nodes))
     return " → ".join(f"{' + '.join(names)} {start}–{end - 1}" for (start, end), names in stages.items())
+
+
+def going_on(failover: Any) -> str:
+    """How a model runs after a failover, such as "goes on from disk at about 4 tokens/s, up to 90,000 tokens"."""
+    rate, disk = failover.get("tokens_per_second"), failover.get("from_disk")
+    speed = f" at about {format_rate(rate)} tokens/s" if rate else " at a speed that is not measured yet"
+    return f"goes on from disk{speed}, up to {disk['longest_tokens']:,} tokens" if disk else f"goes on{speed}"

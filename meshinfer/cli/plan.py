@@ -16,7 +16,7 @@ from meshinfer.base.units import format_bytes, format_rate, format_seconds, form
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_names
 from meshinfer.cli.instances import cache_tokens, engine_wishes, is_embedder
-from meshinfer.cli.mesh_texts import lost_with, name_of, remark_lines, route
+from meshinfer.cli.mesh_texts import going_on, lost_with, name_of, remark_lines, route
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -177,13 +177,18 @@ def plan(
             out.print("", Text("Slow nodes", style="bold"), *lines, sep="\n", crop=False)
         if evicted := answer.get("evicts"):
             out.print("", printable(f"Unloaded to make room: {', '.join(evicted)} (idle)"), sep="\n", soft_wrap=True)
-        if len(topology) > 1 and (losses := answer.get("losses")):
-            lines = lost_with(losses, topology)
+        if len(topology) > 1 and (lines := _loss_lines(answer, topology)):
             out.print("", Text("If a node is lost", style="bold"), *map(Text, lines), sep="\n", crop=False)
         if explain:
             out.print(explanation(answer["previews"], topology), crop=False)
     if all(preview["error"] is not None for preview in answer["previews"]):
         raise typer.Exit(1)
+
+
+def _loss_lines(answer: Any, nodes: dict[str, Any]) -> list[str]:
+    slowed = answer.get("disk_failovers", ())
+    lines = [f"without {name_of(each['node_id'], nodes)}, it {going_on(each)}" for each in slowed]
+    return [*lost_with(answer.get("losses") or {}, nodes), *lines]
 
 
 def find_node(text: str, nodes: dict[str, Any]) -> str:
@@ -230,7 +235,9 @@ def previews(
     models = {preview.get("model_id") for preview in answer}
     parts: list[RenderableType] = [
         Text.assemble(
-            ("Now     ", "bold"), f"{route(instance, nodes)} ({instance['state']}; this command does not change it)"
+            ("Now     ", "bold"),
+            f"{route(instance, nodes)} ({instance['state']}{', from disk' * bool(instance.get('from_disk'))}; ",
+            "this command does not change it)",
         )
         for instance in instances
         if instance["model_id"] in models
@@ -252,6 +259,8 @@ def previews(
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
     elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
         parts.append(Text(f"This context is too long. The model fits with --context {fitting}.", style="bold red"))
+    elif any(each.get("from_disk") for each in instances if each["model_id"] in models):
+        parts.append(Text("This model does not fit into memory now.", style="bold red"))
     else:
         parts.append(Text("This model cannot be placed now.", style="bold red"))
     parts += [

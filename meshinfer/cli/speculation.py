@@ -23,6 +23,8 @@ def drafts_text(instance: Any) -> str:
     placement, sources, obstacle = instance["placement"], report["sources"], report["obstacle"]
     drafter = "MTP head" if placement.get("mtp") else "draft model"
     why = _OBSTACLES[obstacle].format(drafter=drafter) if obstacle in _OBSTACLES else obstacle.replace("_", " ")
+    if obstacle == SWITCHED_OFF and (instance.get("from_disk") or _has_expert_slots(placement)):
+        why = "each draft token would read its experts from disk"
     lookup = _acceptance(report["lookup_accepted"], report["lookup_proposed"])
     if not sources:
         return printable(f"none; {why}")
@@ -51,3 +53,7 @@ def drafts_advice(instance: Any) -> str:
 
 def _acceptance(accepted: int, proposed: int) -> str:
     return f" ({accepted / proposed:.0%} accepted)" if proposed else ""
+
+
+def _has_expert_slots(placement: Any) -> bool:
+    return any(seat.get("offload", {}).get("expert_slots") for seat in placement["seats"])

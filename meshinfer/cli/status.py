@@ -13,11 +13,20 @@ from rich.padding import Padding
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import format_bytes, format_rate, format_wait
+from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
-from meshinfer.cli.mesh_texts import lost_already, lost_with, name_of, remark_lines, round_trip, short, versions
+from meshinfer.cli.mesh_texts import (
+    going_on,
+    lost_already,
+    lost_with,
+    name_of,
+    remark_lines,
+    round_trip,
+    short,
+    versions,
+)
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import load_text, transfer_text, waiting_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
@@ -28,7 +37,9 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
 _EXTRA = "This is an extra instance for parallel requests. It is freed when it is idle, or when its memory is needed."
-_FROM_DISK = "A laptop is away, so experts are read from disk. The model returns to memory when that laptop is back."
+_FROM_DISK = (
+    "Experts are read from disk since a laptop was lost. The model returns to memory when the mesh has room again."
+)
 _DISK_COLUMNS = {
     "model_bytes": "WHOLE MODELS",
     "layer_bytes": "OWN LAYERS",
@@ -285,10 +296,7 @@ def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
             pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
             pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
             pause += ", with a smaller KV cache afterwards" if each.get("shrinks_cache") else ""
-            rate = each.get("tokens_per_second")
-            pause += ", then goes on from disk" if disk else ", then goes on" if rate else ""
-            pause += f" at about {format_rate(rate)} tokens/s" if rate else ""
-            pause += f", up to {disk['longest_tokens']:,} tokens" if disk else ""
+            pause += f", then {going_on(each)}" if disk or each.get("tokens_per_second") else ""
             yield f"without {name_of(each['node_id'], nodes)}, {pause}: {'; '.join(backups)}"
 
 

@@ -258,6 +258,8 @@ class Preview:
     """Models that have to be unloaded for these plans."""
     recent_workload: Workload | None = None
     """Set if the plans are for the sizes of recent requests."""
+    disk_failovers: tuple[Failover, ...] = ()
+    """For the nodes of the chosen plan without which the model would go on from a disk."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

@@ -268,3 +268,35 @@ async def test_a_user_can_load_a_model_with_experts_on_the_disk(autojump_clock: 
         assert any(seat.offload.expert_slots for seat in chosen.seats)
         await trio.sleep(60)
         assert placement(cluster) == chosen
+
+
+async def test_a_return_that_keeps_failing_is_tried_less_and_less(autojump_clock: MockClock) -> None:
+    async with room(model=MIXTURE) as cluster:
+        origin, lender = cluster.nodes
+        cluster.kill(lender)
+        await cluster.ask(origin, cluster.request(PROMPT, 3, 7, 900))
+        back, loads = await cluster.restart(lender), list[float]()
+
+        def fail(node_id: str) -> str | None:
+            if node_id != back.node_id:
+                return None
+            loads.append(trio.current_time())
+            return "cannot load"
+
+        cluster.fabric.load_failure = fail
+        await trio.sleep(900)
+        assert 4 < len(loads) <= 24  # five attempts of four loads; without the back-off there are 44
+        assert placement(cluster).stands_in_for
+
+
+async def test_the_usable_context_on_disk_is_one_that_some_placement_holds(autojump_clock: MockClock) -> None:
+    model = with_experts(model_card((8 * MIB,) * 8, kv_elements_per_token=128))
+    async with room(model=model) as cluster:
+        origin, lender = cluster.nodes
+        usable_context = origin.serving.planner_client.growth.usable_context
+        in_memory = await usable_context(model.model_id)
+        failovers = (await losses_now(origin.serving.this_node)).failovers
+        on_disk = max(each.from_disk.longest_tokens for each in failovers if each.from_disk)
+        cluster.stop(lender)
+        await cluster.ask(origin, cluster.request(PROMPT, 3, 7, 900))
+        assert in_memory <= await usable_context(model.model_id) <= 1.1 * max(in_memory, on_disk)

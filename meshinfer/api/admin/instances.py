@@ -245,6 +245,7 @@ class ControlApi(Endpoints):
                 "previews": preview_to_json(model_id, preview, topology),
                 "declined": [declined_to_json(declined) for declined in preview.declined],
                 "losses": losses_to_json(preview.losses),
+                "disk_failovers": preview.disk_failovers,
                 "download": preview.download and download_to_json(preview.download, stated_rate),
                 "load_seconds": load_seconds(preview.plans[0], topology) if preview.plans else None,
                 "evicts": list(preview.evicts),

@@ -17,7 +17,7 @@ from meshinfer.api.request_fields import Strict, without_nulls
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
 from meshinfer.base.errors import Refused
-from meshinfer.base.ids import NodeId, nodes_named
+from meshinfer.base.ids import ModelId, NodeId, nodes_named
 from meshinfer.wire.roster import RosterEntry
 
 _MAX_BODY_BYTES = 4096
@@ -40,12 +40,15 @@ class MembersAnswer(TypedDict):
 
 
 class RemovalPreview(TypedDict):
-    """`needed_by` are the models that cannot run without it. `need_code` are the other members with `needs_code`."""
+    """`needed_by` are the models that cannot run without it, and `from_disk` those that would read experts from a disk.
+    `need_code` are the other members with `needs_code`.
+    """
 
     node_id: str
     name: str
     is_present: bool
     needed_by: list[str]
+    from_disk: list[str]
     need_code: list[str]
 
 
@@ -60,11 +63,14 @@ class RemovalAnswer(TypedDict):
 
 
 class PauseAnswer(TypedDict):
-    """`until` is a Unix time, or null if no end is set. `needed_by` are the models that cannot run without this node."""
+    """`until` is a Unix time, or null if no end is set. `needed_by` are the models that cannot run without this node,
+    and `from_disk` those that would read experts from a disk.
+    """
 
     paused: bool
     until: float | None
     needed_by: list[str]
+    from_disk: list[str]
 
 
 class _RemoveQuery(BaseModel):
@@ -112,7 +118,7 @@ class MembersApi(Endpoints):
                 "node_id": member.node_id,
                 "name": member.called,
                 "is_present": member.node_id in self._backend.topology().by_id,
-                "needed_by": await self._backend.pausing.models_needing(member.node_id, takes_files=True),
+                **await self._models_without(member.node_id, takes_files=True),
                 "need_code": [each.called for each in others if not each.changes_key],
             }
         )
@@ -160,9 +166,15 @@ class MembersApi(Endpoints):
 
     async def _pause_response(self) -> Response:
         pausing = self._backend.pausing
-        needed_by = await pausing.models_needing(self._backend.node_id)
+        models = await self._models_without(self._backend.node_id)
         until = pausing.until if pausing.is_paused and math.isfinite(pausing.until) else None
-        return JSONResponse({"paused": pausing.is_paused, "until": until, "needed_by": needed_by})
+        return JSONResponse({"paused": pausing.is_paused, "until": until, **models})
+
+    async def _models_without(self, machine: NodeId, *, takes_files: bool = False) -> dict[str, list[ModelId]]:
+        needing = await self._backend.pausing.models_needing(machine, takes_files=takes_files)
+        failovers = (await self._backend.losses()).failovers if needing else ()
+        from_disk = {each.model_id for each in failovers if each.node_id == machine and each.from_disk}
+        return {"needed_by": [each for each in needing if each not in from_disk], "from_disk": sorted(from_disk)}
 
     def _roster(self) -> MeshRoster:
         if self._backend.roster is None:

@@ -142,6 +142,7 @@ class PreviewsAnswer(TypedDict):
     previews: list[dict[str, Any]]
     declined: list[dict[str, Any]]
     losses: dict[str, LostModels]
+    disk_failovers: NotRequired[list[Failover]]
     download: dict[str, Any] | None
     evicts: NotRequired[list[str]]
     workload: NotRequired[Literal["requested", "recent", "default"]]

@@ -64,7 +64,7 @@ function Instance({ instance }) {
       <span class=${`tag ${tone}`}>${words}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
     </div>
     ${instance.state === "loading" && html`<progress value=${instance.progress} aria-label="Loaded" />`}
-    ${instance.from_disk && html`<p class="hint">A laptop is away, so experts are read from disk. The model returns to memory when that laptop is back.</p>`}
+    ${instance.from_disk && html`<p class="hint">Experts are read from disk since a laptop was lost. The model returns to memory when the mesh has room again.</p>`}
     <${Layers} seats=${instance.seats} />
     <dl class="facts">
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>

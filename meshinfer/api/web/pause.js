@@ -18,8 +18,10 @@ export function Pause() {
   if (!answer) return null;
   const pause = () =>
     run(async () => {
-      const { needed_by: needed } = await call("GET", "pause");
-      if (needed.length > 0 && !confirm(`${listed(needed.map(shortModel))} cannot run without ${nodeName(nodeId)}. Pause anyway?`)) return;
+      const { needed_by: needed, from_disk: slowed } = await call("GET", "pause");
+      const say = (models, what) => (models.length > 0 ? `${listed(models.map(shortModel))} ${what} without ${nodeName(nodeId)}. ` : "");
+      const warning = say(needed, "cannot run") + say(slowed, "will run more slowly, from disk,");
+      if (warning && !confirm(`${warning}Pause anyway?`)) return;
       setAnswer(await call("PUT", "pause", seconds ? { seconds: Number(seconds) } : {}));
     });
   const resume = () => run(async () => setAnswer(await call("DELETE", "pause")));

@@ -47,7 +47,8 @@ STAY_SECONDS = 30.0
 CALM_SECONDS = 3600.0
 """A switch that is this old no longer counts."""
 RETRY_SECONDS = 20.0
-"""Interval between attempts to return, while the same nodes are there. Other programs may free memory."""
+"""Interval between attempts to return, while the same nodes are there. Other programs may free memory. It doubles with each
+load that fails, which may have read many GB."""
 
 
 @dataclass(slots=True)
@@ -59,17 +60,22 @@ class _Switches:
     is_on_disk: bool = False
     tried: tuple[frozenset[NodeId], float] = frozenset(), -math.inf
     """The nodes of the last attempt to return, and its time."""
+    failed_loads: int = 0
 
     def observe(self, is_on_disk: bool, now: float) -> None:
         if now >= self.at + CALM_SECONDS:
             self.count = 0
         if is_on_disk and not self.is_on_disk:
-            self.count, self.at = self.count + 1, now
+            self.count, self.at, self.failed_loads = self.count + 1, now, 0
         self.is_on_disk = is_on_disk
 
     @property
     def stay_seconds(self) -> float:
         return STAY_SECONDS * 2 ** max(0, self.count - 1)
+
+    @property
+    def retry_seconds(self) -> float:
+        return min(RETRY_SECONDS * 2**self.failed_loads, CALM_SECONDS)
 
 
 class DiskFailovers:
@@ -164,7 +170,7 @@ class DiskFailovers:
         stayed = {each for each, at in absences.arrived_at.items() if now >= at + switches.stay_seconds}
         steady = frozenset(stayed.union(placement.node_ids) - absences.absent.keys() - node.mesh.out_of_reach())
         nodes, tried_at = switches.tried
-        if steady == nodes and now < tried_at + RETRY_SECONDS:
+        if steady == nodes and now < tried_at + switches.retry_seconds:
             return frozenset()
         switches.tried = steady, now
         return steady
@@ -181,7 +187,11 @@ class DiskFailovers:
         tokens = max((report.cached_tokens for report in instance.reports if report and report.sessions), default=0)
         if plans := await self._in_memory(placement, home, card, among, tokens):
             seconds = move_seconds(placement, plans[0].placement, everyone, card, tokens)
-            placed = await self._planner.move(instance, plans, seconds)
+            try:
+                placed = await self._planner.move(instance, plans, seconds)
+            except MeshinferError:
+                self._switches[instance.instance_id].failed_loads += 1
+                raise
             where = ", ".join(map(node.called, placed.placement.node_ids))
             log.info("%s returns from the disk to the memory of %s", home.model_id, where)
             await end_old_epoch(node, self._planner, instance, placed.epoch)

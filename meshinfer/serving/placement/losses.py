@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
+from dataclasses import replace
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId
@@ -52,17 +52,26 @@ async def losses_now(this_node: ThisNode) -> MeshLosses:
     return await this_node.in_thread(compute)
 
 
-async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
-    """The nodes of the chosen plan without which its model could not be placed again."""
+async def with_losses(this_node: ThisNode, preview: Preview) -> Preview:
+    """`preview` with the nodes of its chosen plan without which the model would wait, or go on from a disk."""
     if not preview.plans:
-        return ()
+        return preview
     placement = preview.plans[0].placement
     card, _ = await this_node.card_for_plan(placement.model_id)
     topology = this_node.mesh.topology()
     for instance in this_node.instances_of(placement.model_id):
         topology = with_memory_of(topology, instance.instance_id)
-    chunk = this_node.settings.prefill_chunk_tokens
-    found = await this_node.in_thread(
-        partial(losses, topology, (placed_model(this_node, card, placement),), prefill_chunk_tokens=chunk)
-    )
-    return tuple(loss for loss in found if loss.instances)
+    placed, chunk = placed_model(this_node, card, placement), this_node.settings.prefill_chunk_tokens
+
+    def compute() -> Preview:
+        found = tuple(loss for loss in losses(topology, (placed,), prefill_chunk_tokens=chunk) if loss.instances)
+        has_experts = any(layer.experts for layer in card.layers)
+        pauses = failovers(placed, topology, found, chunk) if has_experts else ()
+        return replace(preview, losses=found, disk_failovers=tuple(each for each in pauses if each.from_disk))
+
+    return await this_node.in_thread(compute)
+
+
+async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
+    """The nodes of the chosen plan without which its model could not be placed again."""
+    return (await with_losses(this_node, preview)).losses

@@ -59,8 +59,8 @@ class PoolGrowth:
         self._planner = planner
         self._eviction = eviction
         self._growing = Locks[ModelId]()
-        self._longest: dict[ModelId, tuple[Hashable, int]] = {}
-        """By model, the memory of the nodes at the last request, and the longest context that it holds."""
+        self._longest: dict[tuple[ModelId, bool], tuple[Hashable, int]] = {}
+        """By model and use of the disk, the memory of the nodes at the last request, and the longest context that it holds."""
 
     async def usable_context(self, model_id: ModelId, card: ModelCard | None = None) -> int:
         """The longest conversation to which the model's pool can grow, if all unpinned models are evicted.
@@ -76,11 +76,12 @@ class PoolGrowth:
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
         chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
-        constraints = Constraints.like(own[0]) if own else Constraints()
+        constraints = Constraints.like(own[0].stands_in_for or own[0]) if own else Constraints()
+        kept, terms = self._this_node.pinned() - {model_id}, (card, fixed_on, kv_format, constraints)
+        longest = await self._longest_beside(kept, *terms)
         if own and own[0].stands_in_for:
-            kv_format, constraints = own[0].kv_format, replace(constraints, disk_experts="now")
-        terms = card, fixed_on, kv_format, constraints
-        longest = await self._longest_beside(self._this_node.pinned() - {model_id}, *terms)
+            on_disk = card, fixed_on, own[0].kv_format, replace(constraints, disk_experts="now")
+            longest = max(longest, await self._longest_beside(kept, *on_disk, stands_in=True))
         longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
         return min(longest, context_limit(card)) or context_limit(card)
 
@@ -91,10 +92,13 @@ class PoolGrowth:
         only_on: Collection[NodeId],
         kv_format: KvFormat,
         constraints: Constraints,
+        *,
+        stands_in: bool = False,
     ) -> int:
-        """The longest context in the memory that the `kept` models leave."""
+        """The longest context in the memory that the `kept` models leave. A repair that `stands_in` has no absent node."""
         freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
-        expected = {each.node_id: each for each in self._planner.node_waits.expected_cards(card.model_id)}
+        absent = () if stands_in else self._planner.node_waits.expected_cards(card.model_id)
+        expected = {each.node_id: each for each in absent}
         staying = {each.node_id: each for each in self._this_node.mesh.topology().nodes if not each.takes_nothing}
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
@@ -102,13 +106,13 @@ class PoolGrowth:
             if engines_on(node, card) and (not only_on or node.node_id in only_on)
         ]
         key = (card.digest, kv_format, constraints, *((each.node_id, free_for(each, card)) for each in nodes))
-        known_for, longest = self._longest.get(card.model_id, ((), 0))
+        known_for, longest = self._longest.get((card.model_id, stands_in), ((), 0))
         if known_for != key:
             chunk_tokens = self._this_node.settings.prefill_chunk_tokens
             longest: int = await self._this_node.in_thread(
                 partial(longest_context, card, nodes, chunk_tokens, kv_format, constraints)
             )
-            self._longest[card.model_id] = key, longest
+            self._longest[card.model_id, stands_in] = key, longest
         return longest
 
     async def grow(

@@ -192,6 +192,10 @@ class NodeWaits:
             most_tokens = -1 if failover.pause_seconds is None else math.inf
             if failover.shrinks_cache:
                 most_tokens = max(CONTEXT_STEP, await self._longest_context(card, ()))
+                search = placed.disk_repair(before, lost, node.settings.prefill_chunk_tokens)
+                if not await node.in_thread(partial(search.why_not, CONTEXT_STEP)):
+                    # The long conversation, whose prefill makes up the pause, goes on from a disk.
+                    failover = replace(failover, pause_seconds=0.0)
             outlook = self._outlooks[instance.instance_id] = _Outlook(key, failover, most_tokens)
             return outlook
 

@@ -67,7 +67,12 @@ async def test_an_open_mesh_removes_nobody(tmp_path: Path) -> None:
 
 async def test_a_pause_has_an_end_only_if_one_is_given(tmp_path: Path) -> None:
     async with running(tmp_path) as server:
-        assert (await server.http("PUT", "/pause", json={})).json() == {"paused": True, "until": None, "needed_by": []}
+        assert (await server.http("PUT", "/pause", json={})).json() == {
+            "paused": True,
+            "until": None,
+            "needed_by": [],
+            "from_disk": [],
+        }
         assert (await server.http("PUT", "/pause", json={"seconds": 60})).json()[
             "until"
         ] == server.backend.pausing.until

@@ -38,14 +38,22 @@ def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_
 def test_a_loss_is_said_to_mean_the_disk_or_a_wait(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ) -> None:
-    failover = {"model_id": "fake/tiny", "node_id": NODE_IDS[0], "pause_seconds": 5, "seats": [], "tokens_per_second": 6}
+    failover = {
+        "model_id": "fake/tiny",
+        "node_id": NODE_IDS[0],
+        "pause_seconds": 5,
+        "seats": [],
+        "tokens_per_second": 6,
+    }
     failover |= {"from_disk": {"wait_seconds": 30, "longest_tokens": 90_000}}
     dense = {"model_id": "fake/large", "explanation": "it needs 9 GiB", "not_from_disk": "it is a dense model"}
     lost = {NODE_IDS[1]: {"models": [], "layers": {}, "instances": [dense]}}
     losses = {"losses": lost, "lost_layers": {}, "failovers": [failover]}
     with open_page(start_node()) as page, page.route("**/topology/losses", lambda route: route.fulfill(json=losses)):
         page.get_by_role("link", name="Mesh", exact=True).click()
-        expect(page.get_by_text("tiny pauses for about 35 s, then goes on from disk at about 6")).to_contain_text("90,000")
+        expect(page.get_by_text("tiny pauses for about 35 s, then goes on from disk at about 6")).to_contain_text(
+            "90,000"
+        )
         expect(page.get_by_text("It waits instead of running from disk, because it is a dense model")).to_be_visible()
 
 
