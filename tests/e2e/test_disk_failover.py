@@ -32,6 +32,7 @@ def respond(url: str, on_token: Callable[[int], None] = lambda _: None) -> tuple
     body |= {"temperature": 1, "seed": 1, "logit_bias": {"0": -100, "2": -100}}
     pieces, warnings = list[str](), list[str]()
     with HTTP.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=PLACE_SECONDS) as response:
+        assert response.is_success, response.read()
         for line in response.iter_lines():
             if line.startswith("data: {"):
                 chunk = json.loads(line.removeprefix("data: "))
@@ -50,6 +51,7 @@ def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, 
     info = ModelStore(tmp_path / "anna" / "models").info(ModelId(MODEL))
     assert info is not None
     memory_mib = (RUNNER_OVERHEAD_BYTES + sum(each.size_bytes for each in info.files)) // MIB
+    memory_mib += 100 if engine == "llama" else 0  # its buffers
     options = "--memory", f"{memory_mib}MiB", "--engine", engine, "--context", "2048"
     with local_mesh(tmp_path, tmp_path, ("anna", "ben"), *options) as mesh:
         url = mesh.url("anna")
