@@ -29,6 +29,8 @@ from meshinfer.engine.mlx.step_images import StepImages
 
 log = logging.getLogger(__name__)
 
+_KNOWN_PACKAGES = "mlx_lm.models", "meshinfer.engine.mlx.gguf"
+
 
 class CapturedSteps:
     """The captured decode steps of a stage, by the number of their batch.
@@ -42,7 +44,7 @@ class CapturedSteps:
         """None: the latest step of this batch was a usual one."""
         # A repository's own code may take the capacity of a cache for its length. Of mlx-lm's models, only afm7 does.
         package, _, name = type(stage.model).__module__.rpartition(".")
-        self._is_enabled = has_captures() and package == "mlx_lm.models" and name != "afm7"
+        self._is_enabled = has_captures() and package in _KNOWN_PACKAGES and name != "afm7"
         self._refused: set[int] = set()
         """Numbers of rows whose steps cannot be captured. A model may use other operations for larger batches."""
 

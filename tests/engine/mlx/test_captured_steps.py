@@ -18,6 +18,7 @@ from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from tests import slow_except
 from tests.engine.mlx.every_model import LAYERS, SKIPPED, model_types, write_weights
+from tests.engine.mlx.gguf.stored_kit import tiny_stored
 from tests.engine.mlx.rank_threads import load_rank, on_all_ranks
 from tests.engine.mlx.tiny_models import make_model
 from tests.pipeline.local_pipeline import LocalPipeline, stepper_of, steppers
@@ -87,6 +88,13 @@ OTHER_CACHES = [
 def test_windows_and_states_are_captured(name, lengths):
     model = make_model(name)
     assert compare(Stage(model, 0, len(model.layers)), lengths, steps=12) == [False] + [True] * 11
+
+
+@pytest.mark.parametrize("name", ["qwen35", "qwen35moe"])
+def test_hybrid_gguf_models_are_captured(name, tmp_path):
+    stage = load_seat(tiny_stored(name, tmp_path), 0, None, computes_float32=True, keeps_weights=True).stage
+    assert type(stage.model).__module__.startswith("meshinfer.")
+    assert compare(stage, steps=12) == [False] + [True] * 11
 
 
 @pytest.mark.parametrize("name", ["gemma3_text", "lfm2", "qwen3_next", "nemotron_h", "falcon_h1"])
