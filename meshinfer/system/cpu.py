@@ -65,8 +65,8 @@ def possible_thread_counts() -> list[int]:
 
 
 def prefill_bits() -> int:
-    """The bits to which the CPU kernels round the activations of a prompt."""
-    return 8 if os.environ.get(PREFILL_VARIABLE) == "int8" else 16
+    """The bits to which the CPU kernels round the activations of a prompt. 0: 8 for K-quants, and otherwise 16."""
+    return {"int8": 8, "auto": 0}.get(os.environ.get(PREFILL_VARIABLE, ""), 16)
 
 
 def efficiency_classes() -> Sequence[int]:

@@ -26,6 +26,7 @@ import numpy as np
 from mlx import nn
 from numpy.typing import NDArray
 
+from meshinfer.engine.mlx.cpu.library import parts_of_step
 from meshinfer.engine.mlx.expert_places import ExpertPlaces, StoredArray
 from meshinfer.engine.mlx.expert_reads import ExpertFiles
 from meshinfer.engine.mlx.gguf.blocks import to_mlx
@@ -167,7 +168,7 @@ class _Slots:
     ) -> mx.array:
         """The output of each chosen expert. `shape` is that of the indices, and of the router's `weights` if it takes them."""
         tokens, outputs, order = x.reshape(-1, x.shape[-1]), list[mx.array](), list[NDArray[Any]]()
-        with closing(waves):
+        with closing(waves), parts_of_step(chosen.size):
             for wave in waves:
                 order.append(own := np.concatenate([np.flatnonzero(chosen == expert) for expert in wave]))
                 slots = mx.array(self._slot_of[chosen[own], None].astype(np.uint32))

@@ -37,6 +37,7 @@ from mlx_lm.utils import _get_classes, load_config, load_model  # pyright: ignor
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.cpu.weight_layout import interleave_weights
 from meshinfer.engine.mlx.expert_cache import ExpertCache, without_reads
 from meshinfer.engine.mlx.expert_places import ExpertPlaces, find_experts
 from meshinfer.engine.mlx.expert_reads import ExpertFiles
@@ -188,6 +189,8 @@ def load_seat(
         loaded += size
         progress(loaded, total, following)
     read_arrays(directory, rope)
+    if keeps_weights:
+        interleave_weights(model, (array for arrays in by_layer for array in arrays))
     stage.kv_format = kv_format
     if not computes_float32:
         with without_reads(experts):

@@ -18,6 +18,7 @@ from mlx.utils import tree_map_with_path
 
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.cpu.weight_layout import interleave_weights
 from meshinfer.engine.mlx.gguf.layers import use_blocks
 from meshinfer.engine.mlx.gpu_steps import without_needless_masks
 from meshinfer.engine.mlx.loader import parameters_of
@@ -194,6 +195,8 @@ def _with_random_weights(
     mx.eval(embedding.weight)
     for layer in layers_of(model)[:layers]:
         _fill(layer)
+        if platform.keeps_weights:
+            interleave_weights(layer, parameters_of(layer).values())
     stage = Stage(model, 0, layers)
     stage.kv_format = DEFAULT_KV_FORMAT
     layer_bytes = sum(array.nbytes for name, array in parameters_of(model).items() if ".layers.0." in name)

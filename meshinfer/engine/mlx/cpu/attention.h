@@ -4,7 +4,7 @@
 // sum of values so far are kept, and rescaled when a block has a larger score (the online softmax of FlashAttention,
 // Dao et al. 2022), so scores never take more memory than one block.
 //
-//   few queries (decode)     keys are widened in registers as they are met: the speed limit is the memory
+//   few queries (decode)     keys and values are read once for all queries, and widened in registers
 //   many queries (prefill)   N queries at a time stand side by side in registers; both products are tiles of `linear.h`.
 //                            A block of the context is widened once for several such panels of queries
 #pragma once
@@ -30,15 +30,12 @@ struct Query {
 };
 
 inline void apply_mask(const Query& query, int from, int count, float* scores, int64_t step) {
-  for (int t = 0; t < count; ++t) {
-    float& score = scores[t * step];
-    if (from + t >= query.seen) {
-      score = UNSEEN;
-    } else if (query.mask) {
-      const char* at = query.mask + (from + t) * query.mask_step;
-      if (!query.mask_is_bool) score += *(const float*)at;
-      else if (!*at) score = UNSEEN;
-    }
+  const int seen = std::clamp(query.seen - from, 0, count);
+  for (int t = seen; t < count; ++t) scores[t * step] = UNSEEN;
+  for (int t = 0; query.mask && t < seen; ++t) {
+    const char* at = query.mask + (from + t) * query.mask_step;
+    if (!query.mask_is_bool) scores[t * step] += *(const float*)at;
+    else if (!*at) scores[t * step] = UNSEEN;
   }
 }
 inline bool is_masked(const Query& query, int from, int count) {
@@ -50,76 +47,96 @@ inline bool is_masked(const Query& query, int from, int count) {
 // ---- few queries -------------------------------------------------------------------------------------------------
 
 constexpr int AHEAD_BYTES = 4096;  // how far ahead rows are prefetched
+constexpr int MOST_FEW = 32;       // queries of one key-value head
 
-// scores[m * SPAN + t] = q[m] . k[t] for up to four keys at a time.
-template <int M, class Reader>
-inline void score_few(const Query* queries, const Reader reader, const char* keys, int64_t pitch, int count, float* scores) {
+// Calls use(count, m) for the queries in groups of up to four, from the m-th on. `count` is a std::integral_constant.
+template <class Use>
+__attribute__((always_inline)) inline void in_fours(int queries, const Use& use) {
+  int m = 0;
+  for (; m + 4 <= queries; m += 4) use(std::integral_constant<int, 4>(), m);
+  if (queries - m == 3) use(std::integral_constant<int, 3>(), m);
+  if (queries - m == 2) use(std::integral_constant<int, 2>(), m);
+  if (queries - m == 1) use(std::integral_constant<int, 1>(), m);
+}
+
+constexpr int SCORES_PITCH = SPAN + 16;  // leaves room for a last register of scores
+
+// scores[m][t] = q[m] . k[t]. A few keys at a time serve all queries.
+template <class Reader>
+__attribute__((noinline)) void score_few(const Query* queries, int how_many, const Reader reader, const char* keys, int64_t pitch,
+                                         int count, float* scores) {
+  constexpr int KEYS = VECTOR_REGISTERS == 32 ? 4 : 3;
   const int width = reader.width, size = reader.size();
   const int64_t ahead = (AHEAD_BYTES / size + 1) * pitch;
-  for (int t = 0; t < count; t += 4) {
-    const char* k[4];
-    for (int i = 0; i < 4; ++i) {
+  for (int t = 0; t < count; t += KEYS) {
+    const char* k[KEYS];
+    for (int i = 0; i < KEYS; ++i) {
       k[i] = keys + std::min(t + i, count - 1) * pitch;
       for (int byte = 0; byte < size; byte += 64) __builtin_prefetch(k[i] + ahead + byte);
     }
-    Floats total[M][4] = {};
-    int d = 0;
-    for (; d + W <= width; d += W) {
-      Floats row[4];
-      for (int i = 0; i < 4; ++i) row[i] = reader.lanes(k[i], d);
-      for (int m = 0; m < M; ++m) {
-        const Floats q = load(queries[m].q + d);
-        for (int i = 0; i < 4; ++i) total[m][i] += row[i] * q;
+    in_fours(how_many, [&](auto group, int first) __attribute__((always_inline)) {
+      constexpr int M = group;
+      Floats total[M][KEYS] = {};
+      int d = 0;
+      for (; d + W <= width; d += W) {
+        Floats row[KEYS];
+        for (int i = 0; i < KEYS; ++i) row[i] = reader.lanes(k[i], d);
+        for (int m = 0; m < M; ++m) {
+          Floats q = load(queries[first + m].q + d);
+          KEEP_IN_REGISTER(q);
+          for (int i = 0; i < KEYS; ++i) total[m][i] += row[i] * q;
+        }
       }
-    }
-    for (int m = 0; m < M; ++m) {
-      auto four = sums(total[m][0], total[m][1], total[m][2], total[m][3]);
-      for (int e = d; e < width; ++e)
-        for (int i = 0; i < 4; ++i) four[i] += reader.one(k[i], e) * queries[m].q[e];
-      std::memcpy(scores + m * SPAN + t, &four, sizeof four);
-    }
+      for (int m = 0; m < M; ++m) {
+        const auto four = sums(total[m][0], total[m][1], total[m][2], total[m][KEYS - 1]);
+        std::memcpy(scores + (first + m) * SCORES_PITCH + t, &four, sizeof four);
+      }
+    });
+    for (int d = width / W * W; d < width; ++d)
+      for (int m = 0; m < how_many; ++m)
+        for (int i = 0; i < KEYS; ++i) scores[m * SCORES_PITCH + t + i] += reader.one(k[i], d) * queries[m].q[d];
   }
 }
 
-// out[m] += sum over t of scores[m][t] * v[t].
-template <int M, class Reader>
-inline void weigh_few(const float* scores, const Reader reader, const char* values, int64_t pitch, int count, float* out) {
-  constexpr int SIDE = W == 16 ? 4 : 2;  // registers of a value that fit beside each other
+// out[m] += sum over t of scores[m][t] * v[t]. Values are taken in runs that stay in the first-level cache for all queries.
+template <class Reader>
+__attribute__((noinline)) void weigh_few(const float* scores, int how_many, const Reader reader, const char* values, int64_t pitch,
+                                         int count, float* out) {
+  constexpr int RUN = 16, SIDE = VECTOR_REGISTERS == 32 ? 4 : 2;  // registers of a value that fit beside each other
   const int width = reader.width;
-  int d = 0;
-  for (; d + SIDE * W <= width; d += SIDE * W) {
-    Floats total[M][SIDE];
-    for (int m = 0; m < M; ++m)
-      for (int i = 0; i < SIDE; ++i) total[m][i] = load(out + m * width + d + i * W);
-    const char* row = values;
-    for (int t = 0; t < count; ++t, row += pitch) {
-      Floats v[SIDE];
-      for (int i = 0; i < SIDE; ++i) {
-        v[i] = reader.lanes(row, d + i * W);
-        if (i * W * Reader::SIZE % 64 == 0) __builtin_prefetch(row + 64 / Reader::SIZE * pitch + (d + i * W) * Reader::SIZE);
+  for (int from = 0; from < count; from += RUN, values += RUN * pitch, scores += RUN) {
+    const int run = std::min(RUN, count - from);
+    const char* ahead = values + RUN * pitch;  // fetched in the order of memory, a part with each row that is read
+    const int64_t step = pitch * SIDE * W / width / ((how_many + 3) / 4);
+    const auto add = [&](auto side, int d) __attribute__((always_inline)) {
+      in_fours(how_many, [&](auto group, int first) __attribute__((always_inline)) {
+        constexpr int M = group, S = side;
+        Floats total[M][S];
+        for (int m = 0; m < M; ++m)
+          for (int i = 0; i < S; ++i) total[m][i] = load(out + (first + m) * width + d + i * W);
+        const char* row = values;
+        for (int t = 0; t < run; ++t, row += pitch, ahead += step) {
+          Floats v[S];
+          for (int i = 0; i < S; ++i) v[i] = reader.lanes(row, d + i * W);
+          for (int byte = 0; byte < S * W * Reader::SIZE; byte += 64) __builtin_prefetch(ahead + byte);
+          for (int m = 0; m < M; ++m) {
+            const Floats score = all(scores[(first + m) * SCORES_PITCH + t]);
+            for (int i = 0; i < S; ++i) total[m][i] += v[i] * score;
+          }
+        }
+        for (int m = 0; m < M; ++m)
+          for (int i = 0; i < S; ++i) store(out + (first + m) * width + d + i * W, total[m][i]);
+      });
+    };
+    int d = 0;
+    for (; d + SIDE * W <= width; d += SIDE * W) add(std::integral_constant<int, SIDE>(), d);
+    for (; d + W <= width; d += W) add(std::integral_constant<int, 1>(), d);
+    for (; d < width; ++d)
+      for (int t = 0; t < run; ++t) {
+        const float v = reader.one(values + t * pitch, d);
+        for (int m = 0; m < how_many; ++m) out[m * width + d] += scores[m * SCORES_PITCH + t] * v;
       }
-      for (int m = 0; m < M; ++m) {
-        const Floats score = all(scores[m * SPAN + t]);
-        for (int i = 0; i < SIDE; ++i) total[m][i] += v[i] * score;
-      }
-    }
-    for (int m = 0; m < M; ++m)
-      for (int i = 0; i < SIDE; ++i) store(out + m * width + d + i * W, total[m][i]);
   }
-  for (; d + W <= width; d += W) {
-    Floats total[M];
-    for (int m = 0; m < M; ++m) total[m] = load(out + m * width + d);
-    for (int t = 0; t < count; ++t) {
-      const Floats v = reader.lanes(values + t * pitch, d);
-      for (int m = 0; m < M; ++m) total[m] += v * scores[m * SPAN + t];
-    }
-    for (int m = 0; m < M; ++m) store(out + m * width + d, total[m]);
-  }
-  for (; d < width; ++d)
-    for (int t = 0; t < count; ++t) {
-      const float v = reader.one(values + t * pitch, d);
-      for (int m = 0; m < M; ++m) out[m * width + d] += scores[m * SPAN + t] * v;
-    }
 }
 
 // Turns `count` scores into exponentials relative to the largest so far; returns what earlier results are multiplied with.
@@ -149,37 +166,29 @@ struct Partial {
   float* mixed;
 };
 
-// Queries over keys [from, to), a part of the context.
-template <int M>
-__attribute__((noinline)) void attend_few(const Query* queries, const Context& keys, const Context& values, int from, int to,
-                                          Partial* partial) {
-  static thread_local std::vector<float> key_space, value_space, mixed;
-  alignas(64) float scores[M * SPAN + 4];
-  mixed.assign((size_t)M * values.width, 0.0f);
-  for (int m = 0; m < M; ++m) partial[m].largest = UNSEEN, partial[m].total = 0;
+// Up to MOST_FEW queries over keys [from, to), a part of the context. Their `mixed` lie one after the other.
+inline void attend_few(const Query* queries, int how_many, const Context& keys, const Context& values, int from, int to,
+                       Partial* partial) {
+  static thread_local std::vector<float> key_space, value_space;
+  alignas(64) float scores[MOST_FEW * SCORES_PITCH];
+  float* const mixed = partial[0].mixed;
+  std::fill_n(mixed, how_many * values.width, 0.0f);
+  for (int m = 0; m < how_many; ++m) partial[m].largest = UNSEEN, partial[m].total = 0;
   for (int first = from; first < to; first += SPAN) {
     const int count = std::min(SPAN, to - first);
-    keys.with_rows(first, count, key_space, [&](auto reader, const char* rows, int64_t pitch) __attribute__((noinline)) {
-      score_few<M>(queries, reader, rows, pitch, count, scores);
+    keys.with_rows(first, count, key_space, [&](auto reader, const char* rows, int64_t pitch) {
+      score_few(queries, how_many, reader, rows, pitch, count, scores);
     });
-    for (int m = 0; m < M; ++m) {
-      float* const mine = scores + m * SPAN;
+    for (int m = 0; m < how_many; ++m) {
+      float* const mine = scores + m * SCORES_PITCH;
       if (is_masked(queries[m], first, count)) apply_mask(queries[m], first, count, mine, 1);
       const float before = soften(mine, count, partial[m].largest, partial[m].total);
       if (before != 1.0f) for (int d = 0; d < values.width; ++d) mixed[m * values.width + d] *= before;
     }
-    values.with_rows(first, count, value_space, [&](auto reader, const char* rows, int64_t pitch) __attribute__((noinline)) {
-      weigh_few<M>(scores, reader, rows, pitch, count, mixed.data());
+    values.with_rows(first, count, value_space, [&](auto reader, const char* rows, int64_t pitch) {
+      weigh_few(scores, how_many, reader, rows, pitch, count, mixed);
     });
   }
-  for (int m = 0; m < M; ++m) std::copy_n(mixed.data() + m * values.width, values.width, partial[m].mixed);
-}
-inline void attend_few(const Query* queries, int count, const Context& keys, const Context& values, int from, int to,
-                       Partial* partial) {
-  for (; count >= 4; count -= 4, queries += 4, partial += 4) attend_few<4>(queries, keys, values, from, to, partial);
-  if (count == 3) attend_few<3>(queries, keys, values, from, to, partial);
-  if (count == 2) attend_few<2>(queries, keys, values, from, to, partial);
-  if (count == 1) attend_few<1>(queries, keys, values, from, to, partial);
 }
 
 // A query's result from all parts of its context, `step` apart.
@@ -205,6 +214,7 @@ inline void join(const Query& query, const Partial* parts, int count, int step, 
 template <int M>
 inline void multiply_strided(const float* a, int64_t row, int64_t column, const float* b, int64_t b_stride, int depth,
                              Floats (&low)[M], Floats (&high)[M]) {
+#pragma GCC unroll 2
   for (int k = 0; k < depth; ++k, a += column, b += b_stride) {
     const Floats b0 = load(b), b1 = load(b + W);
 #pragma GCC unroll 12
@@ -232,8 +242,8 @@ class QueryPanel {
     }
   }
 
-  // Takes in keys and values [first, first + span).
-  __attribute__((noinline)) void attend(int first, int span, const float* k, int64_t key_step, const float* v, int64_t value_step) {
+  // Takes in keys and values [first, first + span). The values are in strips (`Context::in_strips`).
+  __attribute__((noinline)) void attend(int first, int span, const float* k, int64_t key_step, const float* strips) {
     alignas(64) float scores[SPAN * N], before[N];  // scores: [key][query]
     int t = 0;
     for (; t + TILE <= span; t += TILE) {
@@ -248,9 +258,11 @@ class QueryPanel {
     }
     for (int n = 0; n < count; ++n)
       if (is_masked(queries[n], first, span)) apply_mask(queries[n], first, span, &scores[n], N);
+    Floats tops[2] = {load(largest), load(largest + W)};
+    for (t = 0; t < span; ++t) tops[0] = larger(tops[0], load(&scores[t * N])), tops[1] = larger(tops[1], load(&scores[t * N + W]));
     for (int half = 0; half < N; half += W) {
-      Floats top = load(largest + half), old = top, added{};
-      for (t = 0; t < span; ++t) top = larger(top, load(&scores[(size_t)t * N + half]));
+      const Floats top = tops[half / W], old = load(largest + half);
+      Floats added{};
       const Floats base = top == UNSEEN ? Floats{} : top;
       for (t = 0; t < span; ++t) {
         const Floats s = load(&scores[(size_t)t * N + half]), e = s == UNSEEN ? Floats{} : exp(s - base);
@@ -260,28 +272,11 @@ class QueryPanel {
       store(before + half, factor), store(largest + half, top);
       store(total + half, load(total + half) * factor + added);
     }
-    constexpr int SIDE = 2 * UNIT;
-    for (int n = 0; n < count; n += SIDE)
-      for (int d = 0; d < width; d += N) {
-        Floats low[SIDE], high[SIDE];
-        for (int i = 0; i < SIDE; ++i) {
-          const float* at = &mixed[(size_t)(n + i) * padded + d];
-          low[i] = load(at) * before[n + i], high[i] = load(at + W) * before[n + i];
-        }
-        if (d + N <= width) {
-          multiply_strided<SIDE>(&scores[n], 1, N, v + d, value_step, span, low, high);
-        } else {
-          for (t = 0; t < span; ++t) {
-            float row[N] = {};
-            std::copy_n(v + t * value_step + d, width - d, row);
-            for (int i = 0; i < SIDE; ++i) low[i] += load(row) * scores[(size_t)t * N + n + i], high[i] += load(row + W) * scores[(size_t)t * N + n + i];
-          }
-        }
-        for (int i = 0; i < SIDE; ++i) {
-          float* at = &mixed[(size_t)(n + i) * padded + d];
-          store(at, low[i]), store(at + W, high[i]);
-        }
-      }
+    for (int d = 0; d < padded; d += N, strips += SPAN * N) {
+      int n = 0;
+      for (; n + TILE <= N && n < count; n += TILE) weigh<TILE>(scores, before, n, strips, span, d);
+      if (n < count) weigh<N % TILE>(scores, before, n, strips, span, d);
+    }
   }
 
   void finish() const {
@@ -292,6 +287,16 @@ class QueryPanel {
   }
 
  private:
+  // Adds a strip of values to the results of M queries, from the n-th on.
+  template <int M>
+  void weigh(const float* scores, const float* before, int n, const float* strip, int span, int d) {
+    float* const at = &mixed[(size_t)n * padded + d];
+    Floats low[M], high[M];
+    for (int i = 0; i < M; ++i) low[i] = load(at + i * padded) * before[n + i], high[i] = load(at + i * padded + W) * before[n + i];
+    multiply_strided<M>(scores + n, 1, N, strip, N, span, low, high);
+    for (int i = 0; i < M; ++i) store(at + i * padded, low[i]), store(at + i * padded + W, high[i]);
+  }
+
   const Query* queries;
   int count, depth, width, padded;
   std::vector<float> turned, mixed;  // [d][query], [query][d]
@@ -311,11 +316,11 @@ inline void attend_many(const Query* queries, int count, const Context& keys, co
     to = std::max(to, panels[i].to);
   }
   for (int first = 0; first < to; first += SPAN) {
-    int64_t key_step, value_step;
+    int64_t key_step;
     const float* k = keys.read(first, std::min(SPAN, to - first), key_space, key_step);
-    const float* v = values.read(first, std::min(SPAN, to - first), value_space, value_step);
+    const float* v = values.in_strips<N, SPAN>(first, std::min(SPAN, to - first), value_space);
     for (int i = 0; i < used; ++i)
-      if (first < panels[i].to) panels[i].attend(first, std::min(SPAN, panels[i].to - first), k, key_step, v, value_step);
+      if (first < panels[i].to) panels[i].attend(first, std::min(SPAN, panels[i].to - first), k, key_step, v);
   }
   for (int i = 0; i < used; ++i) panels[i].finish();
 }

@@ -7,7 +7,7 @@
 
 namespace kernels {
 
-// Inputs that any matrix of blocks can be multiplied with, whatever its type. As integers, they take half of the time of
+// Inputs that blocks of any type but K-quants can be multiplied with. As integers, they take half of the time of
 // float32.
 class InputsOfBlocks {
  public:
@@ -17,14 +17,12 @@ class InputsOfBlocks {
     const size_t size = (size_t)count * pitch_;
     levels_.assign(size * 16 / W, Ints{});
     for (auto* values : {&scales_, &sums_}) values->assign(size, 0.0f);
-    for (auto* values : {&half_scales_, &half_sums_}) values->assign(size * 2, 0.0f);
     for (int m = 0; m < count; ++m)
       for (int g = 0; g < groups_; ++g) {
         const int64_t index = (int64_t)m * pitch_ + g;
         const RoundedInputs<4, 32> rounded(x[m] + 32 * g);
-        scales_[index] = half_scales_[2 * index] = half_scales_[2 * index + 1] = rounded.scale;
+        scales_[index] = rounded.scale;
         sums_[index] = rounded.sums[0] + rounded.sums[1];
-        half_sums_[2 * index] = rounded.sums[0], half_sums_[2 * index + 1] = rounded.sums[1];
         for (int part = 0; part < PARTS; ++part) {
           const int64_t lane = 8 * index + L * part;
           const LaneInts a = load<LaneInts>(rounded.words + 2 * L * part), b = load<LaneInts>(rounded.words + 2 * L * part + L);
@@ -86,10 +84,10 @@ class InputsOfBlocks {
   template <class Type, int M, int R>
   __attribute__((always_inline)) void add_up(const char* at, int64_t pitch, int m0, int from, int to, Floats (&total)[M][R],
                                              const char*& ahead) const {
-    constexpr int SCALES = Type::SCALES, GROUPS = Type::WEIGHTS / 32, OF_GROUP = SCALES / 8;
-    const auto wide = [](const float* numbers) { return SCALES == W ? load(numbers) : (Floats)_mm512_zextps256_ps512(_mm256_loadu_ps(numbers)); };
-    const float* const all_scales = (OF_GROUP == 2 ? half_scales_ : scales_).data() + (size_t)m0 * pitch_ * OF_GROUP;
-    const float* const all_sums = (OF_GROUP == 2 ? half_sums_ : sums_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    constexpr int GROUPS = Type::WEIGHTS / 32;
+    const auto wide = [](const float* numbers) { return (Floats)_mm512_zextps256_ps512(_mm256_loadu_ps(numbers)); };
+    const float* const all_scales = scales_.data() + (size_t)m0 * pitch_;
+    const float* const all_sums = sums_.data() + (size_t)m0 * pitch_;
     const Ints* const all_levels = &levels_[(size_t)m0 * pitch_];
     const int64_t apart = pitch_;
     for (int64_t first = from; first < to; first += GROUPS, at += Type::BYTES) {
@@ -109,13 +107,13 @@ class InputsOfBlocks {
         else least = wide(blocks[r].least);
 #pragma GCC unroll 4
         for (int m = 0; m < M; ++m) {
-          factors[m][r] = own * load(all_scales + (m * apart + first) * OF_GROUP);
-          total[m][r] += least * load(all_sums + (m * apart + first) * OF_GROUP);
+          factors[m][r] = own * load(all_scales + m * apart + first);
+          total[m][r] += least * load(all_sums + m * apart + first);
         }
       }
 #pragma GCC unroll 4
       for (int g = 0; g < GROUPS; g += 2) {
-        const Ints which = Ints{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} / (8 / OF_GROUP) + g * OF_GROUP;
+        const Ints which = Ints{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} / 8 + g;
         const Unpacked<8, 0, W> weights[2] = {Unpacked<8, 0, W>(blocks[0].two_groups(g)), Unpacked<8, 0, W>(blocks[1].two_groups(g))};
 #pragma GCC unroll 4
         for (int m = 0; m < M; ++m)
@@ -134,10 +132,10 @@ class InputsOfBlocks {
   template <class Type, int M, int R>
   void add_up(const char* at, int64_t pitch, int m0, int from, int to, Lanes (&total)[M][R],
               const char*& ahead) const {
-    constexpr int SCALES = Type::SCALES, GROUPS = Type::WEIGHTS / 32, OF_GROUP = SCALES / GROUPS;
+    constexpr int SCALES = Type::SCALES, GROUPS = Type::WEIGHTS / 32;
     constexpr int OFFSET = Type::ZERO == 128 ? BYTE_OFFSET : 0;
-    const float* const all_scales = (OF_GROUP == 2 ? half_scales_ : scales_).data() + (size_t)m0 * pitch_ * OF_GROUP;
-    const float* const all_sums = (OF_GROUP == 2 ? half_sums_ : sums_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    const float* const all_scales = scales_.data() + (size_t)m0 * pitch_;
+    const float* const all_sums = sums_.data() + (size_t)m0 * pitch_;
     const Ints* const all_levels = &levels_[(size_t)m0 * pitch_ * PARTS * 2];
     Lanes rest[M][R] = {};  // what the smallest values of all scales add; the lanes are added up in the end
     for (int first = from; first < to; first += GROUPS, at += Type::BYTES) {
@@ -148,8 +146,8 @@ class InputsOfBlocks {
         for (int i = 0; i < Type::BYTES; i += 64) __builtin_prefetch(ahead + i);
         ahead += Type::BYTES;
         for (int m = 0; m < M; ++m) {
-          const float* const x_scales = all_scales + (m * pitch_ + first) * OF_GROUP;
-          const float* const x_sums = all_sums + (m * pitch_ + first) * OF_GROUP;
+          const float* const x_scales = all_scales + m * pitch_ + first;
+          const float* const x_sums = all_sums + m * pitch_ + first;
           if constexpr (SCALES < L) {
             scales[m][r][0] = block.scales[0] * x_scales[0];
             if constexpr (Type::ZERO) rest[m][r][0] += block.scales[0] * x_sums[0];
@@ -175,7 +173,7 @@ class InputsOfBlocks {
 #pragma GCC unroll 4
             for (int m = 0; m < M; ++m) {
               const LaneInts sum = weights.times(all_levels + ((m * pitch_ + first + g) * PARTS + part) * 2);
-              total[m][r] += __builtin_convertvector(sum, Lanes) * of_lanes<Type>(scales[m][r], g, part);
+              total[m][r] += __builtin_convertvector(sum, Lanes) * scales[m][r][g];
             }
           }
     }
@@ -187,7 +185,7 @@ class InputsOfBlocks {
 
   int count_ = 0, groups_ = 0, pitch_ = 0;  // `pitch_`: groups from one input to the next
   std::vector<Ints> levels_;                // two for each register of weights, as `Unpacked` takes them
-  std::vector<float> scales_, sums_, half_scales_, half_sums_;  // of 32 inputs, and of 16
+  std::vector<float> scales_, sums_;       // of 32 inputs
 };
 
 }  // namespace kernels

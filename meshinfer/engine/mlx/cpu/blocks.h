@@ -2,6 +2,7 @@
 //
 // Each type reads its blocks as groups of 32 bytes, with weight = scale * byte + bias. All other code is the same for all
 // types. Group sizes, byte order and scales stay as in the file, so nothing is converted and nothing is rounded.
+// K-quants are in `k_blocks.h`.
 #pragma once
 #include <array>
 #include <string>
@@ -31,31 +32,6 @@ inline float half(const char* at) {
 #else
   return number(Format::f16, at);
 #endif
-}
-
-// to[i] = scale * from[i] for `count` bytes.
-template <class Byte>
-inline void scale_bytes(const Byte* from, float scale, float* to, int count) {
-#if defined(__AVX512F__)  // a load of 16 would wait for two stores of 8
-  if (count == W) {
-    const auto bytes = load<__m128i>(from);
-    const auto wide = (Ints)(std::is_signed_v<Byte> ? _mm512_cvtepi8_epi32(bytes) : _mm512_cvtepu8_epi32(bytes));
-    return store(to, __builtin_convertvector(wide, Floats) * scale);
-  }
-#endif
-  for (int i = 0; i < count; i += L) {
-    LaneInts integers;
-#if defined(__AVX2__)  // GCC 12 would convert byte by byte
-    VectorOf<long long, 2>::type eight{};
-    std::memcpy(&eight, from + i, 8);
-    if constexpr (std::is_signed_v<Byte>) integers = (LaneInts)__builtin_ia32_pmovsxbd256((VectorOf<char, 16>::type)eight);
-    else integers = (LaneInts)__builtin_ia32_pmovzxbd256((VectorOf<char, 16>::type)eight);
-#else
-    for (int lane = 0; lane < L; ++lane) integers[lane] = from[i + lane];
-#endif
-    const Lanes scaled = __builtin_convertvector(integers, Lanes) * scale;
-    std::memcpy(to + i, &scaled, sizeof scaled);
-  }
 }
 
 // 32 integers of 4 bits: the low halves of 16 bytes, then the high ones.
@@ -99,8 +75,6 @@ inline LaneWords looked_up(const uint8_t* values, LaneWords indices) {
 
 #if defined(__AVX512F__)  // The same for two groups, each in one half of a register.
 inline Words side_by_side(LaneWords a, LaneWords b) { return (Words)_mm512_inserti64x4(_mm512_castsi256_si512((__m256i)a), (__m256i)b, 1); }
-inline Words side_by_side(uint32_t a, uint32_t b) { return Words{a, a, a, a, a, a, a, a, b, b, b, b, b, b, b, b}; }
-inline Words twice(const char* at) { return (Words)_mm512_broadcast_i64x4(load<__m256i>(at)); }
 
 inline Words nibbles(const char* a, const char* b) {
   const auto both = (Words)_mm512_mask_broadcast_i32x4(_mm512_broadcast_i32x4(load<__m128i>(a)), 0xff00, load<__m128i>(b));
@@ -110,16 +84,11 @@ inline Words nibbles(const char* a, const char* b) {
 inline Words looked_up(const uint8_t* values, Words indices) {
   return (Words)_mm512_shuffle_epi8(_mm512_broadcast_i32x4(load<__m128i>(values)), (__m512i)indices);
 }
-
-// In each of 32 bytes, bit `a` moves to bit `to` for one half, and bit `b` for the other. The other bits have no meaning.
-inline Words moved_bits(const char* at, int a, int b, int to) {
-  return (Words)_mm512_rolv_epi32((__m512i)twice(at), (__m512i)side_by_side((to - a) & 31, (to - b) & 31));
-}
 #endif
 
 // ---- the types ---------------------------------------------------------------------------------------------------
-// A weight is scales[i] * (byte - ZERO), or scales[i] * byte + least[i] if ZERO is 0. A block has SCALES of them, each for as
-// many weights. integers(group, part): L words of the bytes of 32 weights. With AVX-512, two_groups(g) has those of g and g + 1.
+// A weight is scales[i] * (byte - ZERO), or scales[i] * byte + least[i] if ZERO is 0. A block has SCALES of them, one for each
+// group. integers(group, part): L words of the bytes of 32 weights. With AVX-512, two_groups(g) has those of g and g + 1.
 // The bytes are below 2^WIDTH.
 
 // A scale, in some types the smallest value, in some types fifth bits, then the integers.
@@ -166,94 +135,6 @@ struct MXFP4 {
 #endif
 };
 
-// Q4_K and Q5_K: scales and smallest values have 6 bits each.
-template <int BITS>
-struct LargeBlock {
-  static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 0, WIDTH = BITS, HIGH = 16, LOW = HIGH + (BITS == 5 ? 32 : 0), BYTES = LOW + 128;
-  const char* at;
-  float scales[8], least[8];
-  explicit LargeBlock(const char* block) : at(block) {
-    using FourWords = VectorOf<uint32_t, 4>::type;
-    const auto head = load<FourWords>(at);  // two factors, four scales, four smallest values, the low bits of the others
-    const FourWords low = __builtin_shuffle(head, head >> 4, FourWords{1, 3, 2, 7}), high = __builtin_shuffle(head >> 2, FourWords{1, 1, 2, 2});
-    const FourWords packed = (low & FourWords{0x3f3f3f3f, 0x0f0f0f0f, 0x3f3f3f3f, 0x0f0f0f0f}) | (high & FourWords{0, 0x30303030, 0, 0x30303030});
-    scale_bytes((const uint8_t*)&packed, half(at), scales, 8), scale_bytes((const uint8_t*)&packed + 8, -half(at + 2), least, 8);
-  }
-
-  LaneWords integers(int g, int part) const {
-    const LaneWords low = load<LaneWords>(at + LOW + g / 2 * 32 + 4 * L * part) >> g % 2 * 4 & 0x0f0f0f0f;
-    if constexpr (BITS == 5) return low | (load<LaneWords>(at + HIGH + 4 * L * part) >> g & 0x01010101) << 4;
-    return low;
-  }
-#if defined(__AVX512F__)
-  Words two_groups(int g) const {
-    const Words low = twice(at + LOW + 16 * g) >> side_by_side(0, 4) & 0x0f0f0f0f;
-    return BITS == 5 ? low | (moved_bits(at + HIGH, g, g + 1, 4) & 0x10101010) : low;
-  }
-#endif
-};
-
-struct Q2K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 0, WIDTH = 2, BYTES = 84;
-  const char* at;
-  float scales[16], least[16];
-  explicit Q2K(const char* block) : at(block) {
-    const auto both = load<VectorOf<uint8_t, 16>::type>(at), low = both & 15, high = both >> 4;
-    scale_bytes((const uint8_t*)&low, half(at + 80), scales, 16), scale_bytes((const uint8_t*)&high, -half(at + 82), least, 16);
-  }
-
-  LaneWords integers(int g, int part) const {
-    return load<LaneWords>(at + 16 + g / 4 * 32 + 4 * L * part) >> g % 4 * 2 & 0x03030303;
-  }
-#if defined(__AVX512F__)
-  Words two_groups(int g) const { return moved_bits(at + 16 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 0) & 0x03030303; }
-#endif
-};
-
-struct Q3K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 4, WIDTH = 3, BYTES = 110;
-  const char* at;
-  float scales[16];
-  explicit Q3K(const char* block) : at(block) {
-    uint32_t a, b, high;
-    std::memcpy(&a, at + 96, 4), std::memcpy(&b, at + 100, 4), std::memcpy(&high, at + 104, 4);
-    const VectorOf<uint32_t, 4>::type low{a, b, a >> 4, b >> 4}, two{high, high >> 2, high >> 4, high >> 6};
-    const auto bytes = (VectorOf<int8_t, 16>::type)((low & 0x0f0f0f0f) | (two & 0x03030303) << 4) - 32;
-    scale_bytes((const int8_t*)&bytes, half(at + 108), scales, 16);
-  }
-
-  LaneWords integers(int g, int part) const {
-    return (load<LaneWords>(at + 32 + g / 4 * 32 + 4 * L * part) >> g % 4 * 2 & 0x03030303) |
-           (load<LaneWords>(at + 4 * L * part) >> g & 0x01010101) << 2;
-  }
-#if defined(__AVX512F__)
-  Words two_groups(int g) const {
-    return (moved_bits(at + 32 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 0) & 0x03030303) | (moved_bits(at, g, g + 1, 2) & 0x04040404);
-  }
-#endif
-};
-
-struct Q6K {
-  static constexpr int WEIGHTS = 256, SCALES = 16, ZERO = 32, WIDTH = 6, BYTES = 210;
-  const char* at;
-  float scales[16];
-  explicit Q6K(const char* block) : at(block) {
-    scale_bytes((const int8_t*)at + 192, half(at + 208), scales, 16);
-  }
-
-  LaneWords integers(int g, int part) const {
-    const char *low = at + g / 4 * 64 + g % 2 * 32, *high = at + 128 + g / 4 * 32;
-    return (load<LaneWords>(low + 4 * L * part) >> g % 4 / 2 * 4 & 0x0f0f0f0f) |
-           (load<LaneWords>(high + 4 * L * part) >> g % 4 * 2 & 0x03030303) << 4;
-  }
-#if defined(__AVX512F__)
-  Words two_groups(int g) const {
-    return (load<Words>(at + g / 4 * 64) >> g % 4 * 2 & 0x0f0f0f0f) |
-           (moved_bits(at + 128 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 4) & 0x30303030);
-  }
-#endif
-};
-
 struct IQ4XS {
   static constexpr int WEIGHTS = 256, SCALES = 8, ZERO = 128, WIDTH = 8, BYTES = 136;
   const char* at;
@@ -274,30 +155,10 @@ struct IQ4XS {
 #endif
 };
 
-// The first of two numbers in the lower lanes, the second in the higher ones.
-inline Lanes halves(const float* two) {
-#if defined(__AVX2__)  // both are loaded at once, because GCC 12 would insert them one by one
-  double both;
-  std::memcpy(&both, two, 8);
-  return __builtin_shuffle((Lanes)(both - VectorOf<double, 4>::type{}), LaneInts{0, 0, 0, 0, 5, 5, 5, 5});
-#else
-  return Lanes{two[0], two[0], two[1], two[1]};
-#endif
-}
-
-// Those of `values`, one for each of a block's scales, that belong to the lanes of a group's part.
 template <class Type>
-inline Lanes of_lanes(const float* values, int g, int part) {
-  if constexpr (Type::WEIGHTS / Type::SCALES == 32) return values[g] - Lanes{};
-  else if constexpr (L == 4) return values[2 * g + part] - Lanes{};
-  else return halves(values + 2 * g);
-}
-template <class Type>
-inline Lanes scale_of(const Type& block, int g, int part) { return of_lanes<Type>(block.scales, g, part); }
-template <class Type>
-inline Lanes bias_of(const Type& block, int g, int part) {
-  if constexpr (Type::ZERO) return -(float)Type::ZERO * scale_of(block, g, part);
-  else return of_lanes<Type>(block.least, g, part);
+inline float bias_of(const Type& block, int g) {
+  if constexpr (Type::ZERO) return -(float)Type::ZERO * block.scales[g];
+  else return block.least[g];
 }
 
 // COUNT blocks, the i-th at `address(i)`.
@@ -378,7 +239,7 @@ struct Two {
 };
 #endif
 
-// Calls `use` with a null pointer of the type's struct.
+// Calls `use` with a null pointer of the type's struct. Not for K-quants.
 template <class Use>
 auto with_type(Blocks blocks, Use use) {
   switch (blocks) {
@@ -389,12 +250,7 @@ auto with_type(Blocks blocks, Use use) {
     case Blocks::q8_0: return use((SmallBlock<8, 128>*)nullptr);
     case Blocks::iq4_nl: return use((SmallBlock<4, 128, true>*)nullptr);
     case Blocks::mxfp4: return use((MXFP4*)nullptr);
-    case Blocks::q2_k: return use((Q2K*)nullptr);
-    case Blocks::q3_k: return use((Q3K*)nullptr);
-    case Blocks::q4_k: return use((LargeBlock<4>*)nullptr);
-    case Blocks::q5_k: return use((LargeBlock<5>*)nullptr);
-    case Blocks::iq4_xs: return use((IQ4XS*)nullptr);
-    default: return use((Q6K*)nullptr);
+    default: return use((IQ4XS*)nullptr);
   }
 }
 
@@ -405,13 +261,6 @@ inline Blocks blocks_named(const std::string& name) {
   return found == std::end(names) ? Blocks::none : (Blocks)(found - names + 1);
 }
 
-struct BlockSize {
-  int weights, bytes;
-};
-inline BlockSize size_of(Blocks blocks) {
-  return with_type(blocks, []<class Type>(Type*) { return BlockSize{Type::WEIGHTS, Type::BYTES}; });
-}
-
 // One row's weights as float32.
 inline void read_blocks(Blocks blocks, const char* at, int columns, float* to) {
   with_type(blocks, [&]<class Type>(Type*) {
@@ -420,8 +269,7 @@ inline void read_blocks(Blocks blocks, const char* at, int columns, float* to) {
       for (int g = 0; g < Type::WEIGHTS / 32; ++g)
         for (int part = 0; part < PARTS; ++part, to += 4 * L) {
           const LaneWords integers = block.integers(g, part);
-          const Lanes scale = scale_of(block, g, part), bias = bias_of(block, g, part);
-          for (int i = 0; i < 4 * L; ++i) to[i] = (integers[i / 4] >> i % 4 * 8 & 255) * scale[i / 4] + bias[i / 4];
+          for (int i = 0; i < 4 * L; ++i) to[i] = (integers[i / 4] >> i % 4 * 8 & 255) * block.scales[g] + bias_of(block, g);
         }
     }
   });

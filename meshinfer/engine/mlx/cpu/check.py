@@ -61,7 +61,7 @@ def _errors(library: ctypes.CDLL) -> dict[str, float]:
     for kind, (weights, size) in BLOCK_SIZES.items():
         # Without bit 6, no two bytes are an infinite scale.
         blocks = mx.random.randint(0, 256, (75, 512 // weights * size)).astype(mx.uint8) & 0xBF
-        for inputs in (x, x[:7]):  # as in a prompt, and as in a decode step
+        for inputs in (x, x[:7], x[:1]):  # as in a prompt, and as in decode steps
             plain = inputs @ to_float32(kind, blocks).T
             ours = mx.quantized_matmul(inputs, blocks, scales=blocks, mode=kind)
             compare(kind, ours / mx.abs(plain).max(), plain / mx.abs(plain).max())

@@ -43,7 +43,7 @@ std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out
       if (sinks) query.sink = sinks[head];
     }
     auto& threads = Threads::shared();
-    if (all > N / 4) {
+    if (all > MOST_FEW) {
       // As many queries together as leave each thread several parts. Their results do not depend on it.
       const int together = N * std::clamp(batch * kept * all / (N * 4 * threads.count()), 1, QUERY_PANELS);
       const int blocks = (all + together - 1) / together;

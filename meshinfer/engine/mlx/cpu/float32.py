@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import mlx.core as mx
 from mlx import nn
+from mlx_lm.models.switch_layers import SwitchGLU
 
 
 def compute_in_float32(model: nn.Module) -> None:
@@ -22,6 +23,8 @@ def compute_in_float32(model: nn.Module) -> None:
             module.__class__ = _Embedding
         elif type(module) is nn.QuantizedEmbedding:
             module.__class__ = _QuantizedEmbedding
+        elif type(module) is SwitchGLU:
+            module.__class__ = _SwitchGLU
 
 
 def _for_kernels(array: mx.array) -> mx.array:
@@ -42,3 +45,12 @@ class _QuantizedEmbedding(nn.QuantizedEmbedding):
         # Dequantised with half-precision scales, the row would be rounded to half precision.
         scales, biases = (self[name][x].astype(mx.float32) for name in ("scales", "biases"))
         return mx.dequantize(self["weight"][x], scales, biases, group_size=self.group_size, bits=self.bits)
+
+
+class _SwitchGLU(SwitchGLU):
+    """Leaves the tokens unsorted: the kernels address them by index, and fuse the three products."""
+
+    def __call__(self, x: mx.array, indices: mx.array) -> mx.array:
+        x = mx.expand_dims(x, (-2, -3))
+        hidden = self.activation(self.up_proj(x, indices), self.gate_proj(x, indices))
+        return self.down_proj(hidden, indices).squeeze(-2)

@@ -1,11 +1,11 @@
-// Products of many inputs with blocks of GGUF files and with MLX's packed integers of 4 or 8 bits, for prompts.
+// Products of many inputs with GGUF's blocks, except K-quants, and with MLX's packed integers of 4 or 8 bits.
 //
 // Inputs are rounded to 16 bits, as in decode steps: SSE, AVX2, VNNI and Arm's dot products then multiply twice as many numbers
 // at once as in float32, and i8mm four times as many. A panel has the weights of some rows as words of two integers, or of four
 // bytes. For each scale, a sum of products becomes float32.
 //
 // INPUT_BITS = 8 halves the multiplications again. Its weights are bytes around zero, so that a sum for one scale fits the halves
-// of `add_fours`: 127 times 16 weights of up to 16, or 8 of up to 32, or 32 of up to 8.
+// of `add_fours`: 127 times 16 weights of up to 16, or 32 of up to 8.
 #pragma once
 #include "rounded.h"
 #include "threads.h"
@@ -21,7 +21,7 @@ class IntegerPanels {
   // Whether these panels beat the next wider ones for `w`: 16 bits against float32, 8 against 16. Other weights are not supported.
   static bool are_faster(const Weights& w) {
     if (w.has_small_floats()) return false;
-    if constexpr (IS_NARROW && SUMS_IN_HALVES) {
+    if constexpr (IS_NARROW && INPUT_OFFSET && SUMS_IN_HALVES) {
       if (w.blocks == Blocks::none) return w.bits == 4;
       return with_type(w.blocks, []<class Type>(Type*) { return Type::WIDTH < 8; });
     }
@@ -120,14 +120,14 @@ class IntegerPanels {
 
   struct Panel {
     alignas(64) uint32_t words[DEPTH / IN_WORD][ROWS];
-    float scales[DEPTH / 16][ROWS], least[DEPTH / 16][ROWS];
-    Ints starts[DEPTH / 16][REGISTERS];  // of the sums of `add_fours`
+    float scales[DEPTH / 32][ROWS], least[DEPTH / 32][ROWS];
+    Ints starts[DEPTH / 32][REGISTERS];  // of the sums of `add_fours`
   };
 
   // Some inputs, as the words of a panel are split. They are rounded with one scale for 32 or 64 columns.
   struct Tile {
     int32_t words[INPUTS][DEPTH * INPUT_BITS / 32];
-    float scales[INPUTS][DEPTH / 32], sums[INPUTS][DEPTH / 32], half_sums[INPUTS][DEPTH / 16];  // `half_sums`: of 16 columns
+    float scales[INPUTS][DEPTH / 32], sums[INPUTS][DEPTH / 32];
 
     // PER: weights in a word.
     template <int PER, int GROUP>
@@ -138,7 +138,6 @@ class IntegerPanels {
         for (int k = 0; !IS_NARROW && k < GROUP / 2; k += 4) std::swap(rounded.words[k + 1], rounded.words[k + 2]);
 #endif
         std::memcpy(to.words[i] + g * std::size(rounded.words), rounded.words, sizeof rounded.words);
-        std::memcpy(to.half_sums[i] + g * GROUP / 16, rounded.sums, GROUP / 4);
         to.scales[i][g] = rounded.scale, to.sums[i][g] = 0;
         for (int k = 0; k < GROUP / 16; ++k) to.sums[i][g] += rounded.sums[k];
       }
@@ -165,7 +164,7 @@ class IntegerPanels {
 
   static Kind kind_of(const Weights& w) {
     if (w.blocks != Blocks::none)
-      return with_type(w.blocks, []<class Type>(Type*) { return kind<Type::WEIGHTS / Type::SCALES, !Type::ZERO>(unpack_blocks<Type>); });
+      return with_type(w.blocks, []<class Type>(Type*) { return kind<32, !Type::ZERO>(unpack_blocks<Type>); });
     if (w.is_fp4()) return kind<32, false>(unpack_packed<4, true>);
     const auto unpack = w.bits == 4 ? unpack_packed<4> : unpack_packed<8>;
     return w.group >= 64 ? kind<64, true>(unpack) : kind<32, true>(unpack);
@@ -187,7 +186,7 @@ class IntegerPanels {
         const auto blocks = blocks_at<Type, L>([&](int r) {
           return values + std::min(first + r, w.rows - row - 1) * w.pitch + k / Type::WEIGHTS * Type::BYTES;
         });
-        const int at = k / (Type::WEIGHTS / Type::SCALES);
+        const int at = k / 32;
         turn<Type::SCALES>([&](int r) { return blocks[r].scales; }, first, to.scales + at);
         if constexpr (!Type::ZERO) turn<Type::SCALES>([&](int r) { return blocks[r].least; }, first, to.least + at);
         for (int g = 0; g < Type::WEIGHTS / 32; ++g)
@@ -410,7 +409,7 @@ class IntegerPanels {
       for (int part = 0; part < REGISTERS; ++part) {
         const Floats scales = load(panel.scales[g] + part * W);
         for (int m = 0; m < M; ++m) {
-          const float scale = x.scales[m][GROUP == 16 ? g / 2 : g], inputs = GROUP == 16 ? x.half_sums[m][g] : x.sums[m][g];
+          const float scale = x.scales[m][g], inputs = x.sums[m][g];
           total[m][part] += __builtin_convertvector(sum[m][part], Floats) * (scales * scale);
           if constexpr (HAS_LEAST) total[m][part] += load(panel.least[g] + part * W) * inputs;
         }

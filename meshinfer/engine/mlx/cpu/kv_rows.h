@@ -93,7 +93,26 @@ struct Context {
     });
   }
 
-  // The same, in place or copied to `space`; `step` numbers apart.
+  // Up to MOST rows as float32, in strips of SIDE columns: strip[t * SIDE + d]. Whole rows would be a power of two apart, so
+  // their columns would evict each other from the first-level cache. Zeros fill the last strip.
+  template <int SIDE, int MOST>
+  const float* in_strips(int from, int count, std::vector<float>& strips) const {
+    const int padded = (width + SIDE - 1) / SIDE * SIDE;
+    strips.resize((size_t)padded * MOST + 16);
+    float* const first = (float*)(((uintptr_t)strips.data() + 63) & ~(uintptr_t)63);
+    std::vector<float> space;
+    with_rows(from, count, space, [&](const auto reader, const char* row, int64_t step) {
+      for (int t = 0; t < count; ++t, row += step) {
+        const auto at = [&](int d) { return first + (d / SIDE * MOST + t) * SIDE + d % SIDE; };
+        int d = 0;
+        for (; d + W <= width; d += W) store(at(d), reader.lanes(row, d));
+        for (; d < padded; ++d) *at(d) = d < width ? reader.one(row, d) : 0;
+      }
+    });
+    return first;
+  }
+
+  // Rows as float32, in place or copied to `space`; `step` numbers apart.
   const float* read(int from, int count, std::vector<float>& space, int64_t& step) const {
     if (!is_q8 && format == Format::f32 && apart == 4) return step = pitch / 4, (const float*)(data + from * pitch);
     space.resize((size_t)count * width), step = width;

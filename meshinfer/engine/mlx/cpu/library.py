@@ -5,7 +5,8 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -68,6 +69,17 @@ def resumer(path: Path) -> Callable[[], None]:
     that time would say that this machine has fewer cores.
     """
     return partial(ctypes.CDLL(str(path)).meshinfer_use_threads, thread_count())
+
+
+@contextmanager
+def parts_of_step(choices: int) -> Generator[None]:
+    """A context for products that each get some of a step's `choices` of experts. They round inputs as the whole step would."""
+    use = ctypes.CDLL(None).meshinfer_use_step_choices if has_function("meshinfer_use_step_choices") else lambda _: None
+    use(choices)
+    try:
+        yield
+    finally:
+        use(0)
 
 
 def _without_port() -> KernelStatus:

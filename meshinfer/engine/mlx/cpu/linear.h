@@ -5,6 +5,7 @@
 //   many inputs (prefill)    `ManyInputs`: N rows of weights are unpacked into a panel that fits the cache, then
 //                            multiplied with tiles of inputs, as float32 or as integers (`IntegerPanels`). The speed
 //                            limit is arithmetic.
+//   K-quants                 `ManyInputs` takes any number of inputs (`InputsOfKQuants`).
 //
 // The order of summation depends on the shapes alone, never on how rows are distributed over threads.
 #pragma once
@@ -12,6 +13,7 @@
 
 #include "block_inputs.h"
 #include "integer_panels.h"
+#include "k_products.h"
 #include "packed.h"
 #include "small_floats.h"
 #include "weights.h"
@@ -26,6 +28,7 @@ class FewInputs {
 
   // For more inputs, it is faster to unpack the weights into panels.
   static bool suits(const Weights& w, int count) {
+    if (is_k_quant(w.blocks)) return false;
     if (!w.bits && w.blocks == Blocks::none) return count <= 24;  // plain numbers need no unpacking
     if (!IntegerPanels<16>::are_faster(w)) return count <= MOST;
     return count <= (W == 16 ? 8 : w.bits == 4 ? 6 : 4);
@@ -271,7 +274,7 @@ inline void pack_units(const float* const* x, int rows, int from, int to, std::v
 inline void unpack_panel_of_blocks(const Weights& w, int row, int from, int to, float* panel) {
   const int n = std::min(N, w.rows - row), depth = to - from;
   uint32_t turned[DEPTH / 4][N] = {};
-  float scales[DEPTH / 16][N] = {}, biases[DEPTH / 16][N] = {};  // a scale belongs to 16 weights or more
+  float scales[DEPTH / 32][N] = {}, biases[DEPTH / 32][N] = {};
   with_type(w.blocks, [&]<class Type>(Type*) {
     for (int r = 0; r < n; ++r) {
       const char* at = w.values + (row + r) * w.pitch + (int64_t)from / Type::WEIGHTS * Type::BYTES;
@@ -281,16 +284,15 @@ inline void unpack_panel_of_blocks(const Weights& w, int row, int from, int to, 
           for (int part = 0; part < PARTS; ++part) {
             const int first = k / 4 + g * 8 + part * L;
             const LaneWords integers = block.integers(g, part);
-            const Lanes scale = scale_of(block, g, part), bias = bias_of(block, g, part);
             for (int i = 0; i < L; ++i) turned[first + i][r] = integers[i];
-            for (int i = 0; i < L; i += 4) scales[(first + i) / 4][r] = scale[i], biases[(first + i) / 4][r] = bias[i];
+            scales[first / 8][r] = block.scales[g], biases[first / 8][r] = bias_of(block, g);
           }
       }
     }
   });
   for (int i = 0; i < depth / 4; ++i)
     for (int half = 0; half < N; half += W) {
-      const Floats scale = load(scales[i / 4] + half), bias = load(biases[i / 4] + half);
+      const Floats scale = load(scales[i / 8] + half), bias = load(biases[i / 8] + half);
       Words q = load<Words>(turned[i] + half);
       for (int j = 0; j < 4; ++j, q >>= 8)
         store(panel + (size_t)(4 * i + j) * N + half, __builtin_convertvector((Ints)(q & 255), Floats) * scale + bias);
@@ -377,22 +379,24 @@ class ManyInputs {
   // Columns that are packed at once: 8 MiB for 512 inputs. All columns of a wide model's MLP would take 28 MiB or more.
   static constexpr int AT_ONCE = 16 * DEPTH;
 
-  static bool faster_in_8_bits(const Weights& w) { return IntegerPanels<8>::are_faster(w); }
+  static bool faster_in_8_bits(const Weights& w) { return is_k_quant(w.blocks) || IntegerPanels<8>::are_faster(w); }
 
   // Prepares one part of the columns after the other, and calls `multiply_all`, which multiplies all panels.
   template <class Function>
   void each_part(const Weights& w, const float* const* x, int count, bool is_narrow, const Function& multiply_all) {
-    for (int from = 0; from < w.columns; from += AT_ONCE) {
-      prepare(w, x, count, from, std::min(w.columns, from + AT_ONCE), is_narrow);
+    const int at_once = is_k_quant(w.blocks) ? w.columns : AT_ONCE;
+    for (int from = 0; from < w.columns; from += at_once) {
+      prepare(w, x, count, from, std::min(w.columns, from + at_once), is_narrow);
       multiply_all();
     }
   }
 
-  // Columns [from, to) of `count` rows of inputs. `from` is a multiple of DEPTH.
+  // Columns [from, to) of `count` rows of inputs. `from` is a multiple of DEPTH. K-quants take all columns at once.
   // With `is_narrow` they are rounded to 8 bits, and all their matrices must be `faster_in_8_bits`.
   void prepare(const Weights& w, const float* const* x, int count, int from, int to, bool is_narrow) {
     count_ = count, from_ = from, to_ = to, is_narrow_ = is_narrow;
-    if (is_narrow) bytes_.prepare(w, x, count, from, to);
+    if (is_k_quant(w.blocks)) of_k_quants_.prepare(x, count, w.columns, is_narrow);
+    else if (is_narrow) bytes_.prepare(w, x, count, from, to);
     else if (IntegerPanels<16>::are_faster(w)) integers_.prepare(w, x, count, from, to);
     else pack_units(x, count, from, to, units_);
   }
@@ -401,7 +405,8 @@ class ManyInputs {
   // before `from` have given is in `out` already.
   void multiply(const Weights& w, int panel, float* out, int64_t stride) const {
     const int row = panel * N, rows = std::min(N, w.rows - row);
-    static_assert(IntegerPanels<16>::ROWS == N);
+    static_assert(IntegerPanels<16>::ROWS == N && PANEL_ROWS == N);
+    if (is_k_quant(w.blocks)) return of_k_quants_.multiply(w, row, out, stride);
     if (is_narrow_) return bytes_.multiply(w, row, out, stride);
     if (IntegerPanels<16>::are_faster(w)) return integers_.multiply(w, row, out, stride);
     alignas(64) static thread_local float unpacked[DEPTH * N];
@@ -419,6 +424,7 @@ class ManyInputs {
   std::vector<float> units_;
   IntegerPanels<16> integers_;
   IntegerPanels<8> bytes_;
+  InputsOfKQuants of_k_quants_;
 };
 
 // ---- weights that are not transposed -----------------------------------------------------------------------------

@@ -9,6 +9,17 @@
 
 namespace kernels {
 
+// The first of two numbers in the lower lanes, the second in the higher ones.
+inline Lanes halves(const float* two) {
+#if defined(__AVX2__)  // both are loaded at once, because GCC 12 would insert them one by one
+  double both;
+  std::memcpy(&both, two, 8);
+  return __builtin_shuffle((Lanes)(both - VectorOf<double, 4>::type{}), LaneInts{0, 0, 0, 0, 5, 5, 5, 5});
+#else
+  return Lanes{two[0], two[0], two[1], two[1]};
+#endif
+}
+
 // Bytes that are fetched ahead of their use. Without it decode takes 1.8 times as long, with half or twice as much some 5 %
 // longer (AVX-512, 115 MB of weights).
 constexpr int AHEAD = 4096, AHEAD_SCALES = 1024;

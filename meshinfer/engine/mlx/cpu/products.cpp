@@ -3,124 +3,23 @@
 #include <cstring>
 #include <numeric>
 
-#include "elementwise.h"
+#include "experts.h"
 #include "large_arrays.h"
-#include "linear.h"
 #include "operation.h"
-#include "threads.h"
 
 namespace {
 
 using namespace kernels;
 using mlx::core::array;
 
-// One matrix of several that are multiplied with the same inputs, and where its result goes.
-struct Product {
-  Weights weights;
-  float* out;
-};
-
-std::atomic<bool> has_narrow_prompts{false};
-// A step with fewer rows is a batch of decoding sessions or a speculative step. Its inputs always keep 16 bits.
-constexpr int PROMPT_ROWS = 32;
-constexpr int USUAL_EXPERTS = 8;  // for each token
-
-// Kept by the thread that evaluates graphs, for its next product.
-ManyInputs& many_inputs() {
-  static thread_local ManyInputs kept;
-  return kept;
-}
-
-// How many consecutive panels a thread takes, of `panels` in all. It fetches the next one while it multiplies, which matters until
-// arithmetic takes most of the time. With more inputs, single panels balance the threads better.
-int panels_in_share(int panels, int inputs) { return inputs > 64 ? 1 : std::max(1, panels / (8 * Threads::shared().count())); }
-
-// All matrices have the same columns, bits and group, or all have blocks. An expert gets only some of a prompt's rows.
-void multiply(const std::vector<Product>& products, const std::vector<const float*>& x, bool is_of_prompt = false) {
-  auto& threads = Threads::shared();
-  const int count = (int)x.size();
-  const bool is_few = FewInputs::suits(products[0].weights, count);
-  int64_t bytes = 0;
-  int panels = 0;
-  for (const Product& product : products) bytes += product.weights.rows * product.weights.pitch, panels += product.weights.rows / N;
-  // Below some 100 KB of weights a second thread costs more than it brings.
-  const bool is_small = is_few && (threads.count() == 1 || bytes < 100'000);
-  const int64_t share = bytes / (4 * threads.count());  // about four shares for each thread
-  struct Share {
-    const Product* product;
-    int from, to;
-  };
-  std::vector<Share> shares;
-  for (const Product& product : products) {
-    const int rows = product.weights.rows;
-    const int step = is_small ? rows
-                     : is_few ? std::max<int64_t>(64, share / product.weights.pitch / 4 * 4)
-                              : N * panels_in_share(panels, count);
-    for (int from = 0; from < rows; from += step) shares.push_back({&product, from, std::min(rows, from + step)});
-  }
-  if (is_few) {
-    static thread_local FewInputs kept;
-    FewInputs& in = kept;  // named in a lambda, `kept` would be that of the thread that runs it
-    in.prepare(products[0].weights, x.data(), count);
-    const auto run = [&](int i) {
-      const auto& [product, from, to] = shares[i];
-      in.multiply(product->weights, from, to, product->out, product->weights.rows);
-    };
-    if (is_small) for (int i = 0; i < (int)shares.size(); ++i) run(i);
-    else threads.run((int)shares.size(), run);
-    return;
-  }
-  const auto gains = [](const Product& each) { return ManyInputs::faster_in_8_bits(each.weights); };
-  const bool is_narrow = has_narrow_prompts && (is_of_prompt || count >= PROMPT_ROWS) &&
-                         std::all_of(products.begin(), products.end(), gains);
-  ManyInputs& in = many_inputs();
-  in.each_part(products[0].weights, x.data(), count, is_narrow, [&] {
-    threads.run((int)shares.size(), [&](int i) {
-      const auto& [product, from, to] = shares[i];
-      for (int row = from; row < to; row += N) in.multiply(product->weights, row / N, product->out + row, product->weights.rows);
-    });
-  });
-}
-
-// activation(gate) * up for matrices of the same shape.
-void multiply_gated(Gate times, const Weights& gate, const Weights& up, const std::vector<const float*>& x, float* out) {
-  const int count = (int)x.size();
-  if (FewInputs::suits(gate, count)) {
-    std::vector<float> right((size_t)count * up.rows);
-    multiply({{gate, out}, {up, right.data()}}, x);
-    return times(out, right.data(), out, (int64_t)right.size());
-  }
-  // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
-  const bool gains = ManyInputs::faster_in_8_bits(gate) && ManyInputs::faster_in_8_bits(up);
-  ManyInputs& in = many_inputs();
-  in.prepare(gate, x.data(), count, 0, gate.columns, has_narrow_prompts && count >= PROMPT_ROWS && gains);
-  const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
-  Threads::shared().run((panels + step - 1) / step, [&](int share) {
-    static thread_local std::vector<float> kept;
-    kept.resize((size_t)count * N);
-    float* const right = kept.data();  // each use of `kept` would look up the thread's storage
-    for (int panel = share * step; panel < std::min(panels, (share + 1) * step); ++panel) {
-      float* to = out + panel * N;
-      in.multiply(gate, panel, to, gate.rows);
-      in.multiply(up, panel, right, N);
-      for (int m = 0; m < count; ++m, to += gate.rows)
-        times(to, right + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
-    }
-  });
-}
-
-Weights weights_of_blocks(Blocks blocks, const array& values) {
-  const int rows = values.shape(-2), pitch = values.shape(-1);
-  const BlockSize size = size_of(blocks);
-  return {rows, pitch / size.bytes * size.weights, 0, 0, Format::f32, values.data<char>(), nullptr, nullptr, pitch, blocks};
-}
-
 // A weight matrix among an operation's inputs, or a stack of them: values, and for packed ones scales and biases.
 struct Matrix {
   int rows, bits, group;
   std::vector<array> arrays;
   Blocks blocks = Blocks::none;
+  bool is_interleaved = false;
 
+  Matrix with(std::vector<array> others) const { return {rows, bits, group, std::move(others), blocks, is_interleaved}; }
   // Of the plain weights, or of the scales. Those of one byte are MXFP4's, MXFP8's or NVFP4's.
   Format format() const {
     if (arrays.back().dtype() != mx::uint8) return format_of(arrays.back());
@@ -129,13 +28,17 @@ struct Matrix {
   int columns() const { return bits ? (int)((int64_t)arrays[0].shape(-1) * 32 / bits) : arrays[0].shape(-1); }
   // Of a stack: the first matrix.
   Weights weights() const {
-    if (blocks != Blocks::none) return weights_of_blocks(blocks, arrays[0]);
+    if (blocks != Blocks::none) {
+      const int pitch = arrays[0].shape(-1), weights = pitch / size_of(blocks).bytes * size_of(blocks).weights;
+      return {rows, weights, 0, 0, Format::f32, arrays[0].data<char>(), nullptr, nullptr, pitch, blocks, is_interleaved};
+    }
     Weights w{rows, columns(), bits, group, format(), arrays[0].data<char>()};
     if (bits) w.scales = arrays[1].data<char>(), w.biases = arrays[2].data<char>();
     return w;
   }
   bool is_like(const Matrix& other) const {
     return bits == other.bits && group == other.group && (blocks == Blocks::none) == (other.blocks == Blocks::none) &&
+           is_k_quant(blocks) == is_k_quant(other.blocks) &&
            (format() == Format::small_float_scale) == (other.format() == Format::small_float_scale);
   }
   // Parameters can be read before MLX evaluates the operation that they belong to.
@@ -190,8 +93,7 @@ class Linear : public mx::Primitive {
     if (!out.size()) return;
     auto& encoder = mx::cpu::get_command_encoder(stream());
     if (!together_ || is_computed || together_->matrices.size() == 1) {
-      const Matrix own{matrix.rows, matrix.bits, matrix.group, {in.begin() + 1, in.end()}, matrix.blocks};
-      encoder.dispatch([w = own.weights(), x = Rows(in[0]), result = Result(out)] {
+      encoder.dispatch([w = matrix.with({in.begin() + 1, in.end()}).weights(), x = Rows(in[0]), result = Result(out)] {
         std::vector<float> space, wide;
         float* const to = result.begin(wide);
         multiply(std::vector<Product>{{w, to}}, x.read_all(space));
@@ -280,14 +182,15 @@ std::optional<Matrix> plain(const array& w, const array& x, mx::Stream s) {
   return Matrix{stored.shape(-2), 0, 0, {stored}};
 }
 
-// The type that `mode` names, if `w` has whole blocks of it for `columns` weights; none if it names a mode of MLX.
-Blocks checked_blocks(const array& w, int columns, const std::string& mode) {
-  const Blocks blocks = blocks_named(mode);
-  if (blocks == Blocks::none) return blocks;
+// A matrix or a stack of blocks for `columns` weights; none if `mode` is one of MLX. A `+` after the type marks panels.
+std::optional<Matrix> of_blocks(const array& w, int columns, const std::string& mode, mx::Stream s) {
+  const bool is_interleaved = mode.ends_with('+');
+  const Blocks blocks = blocks_named(mode.substr(0, mode.size() - is_interleaved));
+  if (blocks == Blocks::none) return std::nullopt;
   const BlockSize size = size_of(blocks);
   if (w.dtype() != mx::uint8 || w.ndim() < 2 || columns % size.weights || columns / size.weights * size.bytes != w.shape(-1))
     throw std::invalid_argument("the weights are not " + std::to_string(columns) + " columns in blocks of " + mode);
-  return blocks;
+  return Matrix{w.shape(-2), 0, 0, {in_order(w, s)}, blocks, is_interleaved};
 }
 
 // x times the matrix itself, not its transpose.
@@ -303,8 +206,68 @@ void multiply_untransposed(const Weights& w, const std::vector<const float*>& x,
 // How a stack of matrices is multiplied.
 enum class Use { experts, heads, untransposed_heads };
 
+// Choices of experts in the step whose graph is being built, if its operations get only some of them each. Else 0.
+thread_local int step_choices = 0;
+bool is_prompt(int64_t choices) { return std::max<int64_t>(choices, step_choices) >= PROMPT_ROWS * 8; }  // usually 8 for each token
+
+// A product with routed experts, whose stack is stored. Its last inputs say which matrices of x go to which experts.
+class StoredExperts : public Operation {
+ public:
+  const Matrix stack;
+  const std::uintptr_t which;
+  StoredExperts(mx::Stream s, Matrix own, const array& indices, Prepare prepare)
+      : Operation(s, "Experts", std::move(prepare)), stack(std::move(own)), which(indices.id()) {}
+
+  // Null unless `a` is such a product with these indices, and not computed yet.
+  static const StoredExperts* of(const array& a, const array& indices) {
+    const auto* const found = is_unevaluated(a, "Experts") ? dynamic_cast<const StoredExperts*>(&a.primitive()) : nullptr;
+    return found && found->which == indices.id() ? found : nullptr;
+  }
+};
+
+// All three products of gated experts as one operation, if `hidden` is activation(gate) * up of the same inputs and experts.
+std::optional<array> gated_experts(const array& hidden, const array& which, const Matrix& down, mx::Stream s) {
+  const bool is_silu = is_unevaluated(hidden, "SiluTimes");
+  if (!down.is_stored() || hidden.dtype() != mx::float32 || (!is_silu && !is_unevaluated(hidden, "GeluTimes"))) return std::nullopt;
+  const array &left = hidden.inputs()[0], &right = hidden.inputs()[1];
+  const StoredExperts *const gate = StoredExperts::of(left, which), *const up = StoredExperts::of(right, which);
+  if (!gate || !up || left.inputs()[0].id() != right.inputs()[0].id() || !gate->stack.is_like(up->stack)) return std::nullopt;
+  mx::Shape shape = hidden.shape();
+  shape.back() = down.rows;
+  const Gate times = is_silu ? activated_times<silu> : activated_times<gelu>;
+  const int each = hidden.shape(-2);
+  const bool is_of_prompt = is_prompt(hidden.size() / hidden.shape(-1));
+  std::vector<array> inputs{left.inputs()[0], left.inputs().end()[-2], left.inputs().back()};
+  return Operation::make("GatedExperts", s, std::move(shape), mx::float32, std::move(inputs),
+                         [=, gate = gate->stack, up = up->stack](const std::vector<array>& in, array& out) {
+    return [times, each, is_of_prompt, gate = gate.weights(), up = up.weights(), down = down.weights(), x = Rows(in[0]),
+            from = in[1].data<uint32_t>(), to = in[2].data<uint32_t>(), pairs = (int)in[1].size(), results = out.data<float>()] {
+      std::vector<float> space;
+      run_experts(times, gate, up, down, Routing(x.read_all(space), from, to, pairs, each, EXPERT_ROWS), results, is_of_prompt);
+    };
+  });
+}
+
+// A head's product in a decode step is too small to divide, so threads take whole heads. In a prompt they share each head.
+void multiply_heads(const Weights& stack, const Routing& routing, float* out, Use use) {
+  const int length = use == Use::heads ? stack.rows : stack.columns;
+  const auto multiply_one = [&](int i) {
+    const Routing::Task& task = routing.tasks[i];
+    const Weights w = Slice(stack, task.expert, 0, 1).weights;
+    scatter(task.places, length, out, length, [&](float* to) {
+      use == Use::heads ? multiply({{w, to}}, task.x) : multiply_untransposed(w, task.x, to);
+    });
+  };
+  const int count = (int)routing.tasks.size();
+  if (use == Use::heads && routing.tasks[0].x.size() <= FewInputs::MOST && stack.rows * stack.pitch < 500'000)
+    return Threads::shared().run(count, multiply_one);
+  for (int i = 0; i < count; ++i) multiply_one(i);
+}
+
 // Each of x's matrices times the matrix of the stack that `which` names for it.
 array experts(const array& x, const array& which, const Matrix& stack, mx::Stream s, Use use = Use::experts) {
+  if (use == Use::experts)
+    if (const auto fused = gated_experts(x, which, stack, s)) return *fused;
   const mx::Shape outer(x.shape().begin(), x.shape().end() - 2);
   const int matrices = std::accumulate(outer.begin(), outer.end(), 1, std::multiplies<>());
   const array from = mx::reshape(mx::arange(matrices, mx::uint32, s), outer, s);
@@ -316,49 +279,21 @@ array experts(const array& x, const array& which, const Matrix& stack, mx::Strea
   std::vector<array> inputs{x};
   inputs.insert(inputs.end(), stack.arrays.begin(), stack.arrays.end());
   for (const array& side : pairs) inputs.push_back(mx::contiguous(side, false, s));
-  const Matrix format{stack.rows, stack.bits, stack.group, {}, stack.blocks};
-  return Operation::make("Experts", s, shape, type, std::move(inputs), [=](const std::vector<array>& in, array& out) {
-    Matrix own = format;
-    own.arrays.assign(in.begin() + 1, in.begin() + 1 + count);
+  const bool is_of_prompt = is_prompt(pairs[0].size() * each);
+  const Operation::Prepare prepare = [each, count, use, is_of_prompt, format = stack.with({})](const std::vector<array>& in, array& out) {
+    const Weights first = format.with({in.begin() + 1, in.begin() + 1 + count}).weights();
     const auto *from = in[count + 1].data<uint32_t>(), *to = in[count + 2].data<uint32_t>();
-    return [=, first = own.weights(), pairs = (int)in[count + 1].size(), x = Rows(in[0]), result = Result(out)] {
+    return [each, use, is_of_prompt, first, from, to, pairs = (int)in[count + 1].size(), x = Rows(in[0]), result = Result(out)] {
       std::vector<float> space, wide;
       float* const out = result.begin(wide);
-      const auto all = x.read_all(space);
-      std::vector<int> order(pairs), starts;  // expert after expert: its weights are read once for all that chose it
-      std::iota(order.begin(), order.end(), 0);
-      std::stable_sort(order.begin(), order.end(), [&](int a, int b) { return to[a] < to[b]; });
-      for (int i = 0; i < pairs; ++i)
-        if (!i || to[order[i]] != to[order[i - 1]]) starts.push_back(i);
-      const int chosen = (int)starts.size();
-      starts.push_back(pairs);
-      const bool is_prompt = use == Use::experts && pairs * each >= PROMPT_ROWS * USUAL_EXPERTS;
-      const auto multiply_one = [&](int number) {
-        const int i = starts[number], next = starts[number + 1];
-        std::vector<const float*> mine;
-        for (int k = i; k < next; ++k)
-          for (int m = 0; m < each; ++m) mine.push_back(all[(size_t)from[order[k]] * each + m]);
-        Weights w = first;
-        const int64_t before = (int64_t)to[order[i]] * w.rows, scales = before * w.groups() * bytes(w.format);
-        w.values += before * w.pitch;
-        if (w.bits) w.scales += scales, w.biases += scales;
-        const bool are_neighbours = order[next - 1] - order[i] == next - 1 - i;  // as the results of sorted tokens
-        std::vector<float> joined(are_neighbours ? 0 : mine.size() * rows);
-        float* const results = are_neighbours ? out + (int64_t)order[i] * each * rows : joined.data();
-        if (use == Use::untransposed_heads) multiply_untransposed(w, mine, results);
-        else multiply(std::vector<Product>{{w, results}}, mine, is_prompt);
-        for (int k = i; k < next && !are_neighbours; ++k)
-          std::copy_n(results + (int64_t)(k - i) * each * rows, (int64_t)each * rows, out + (int64_t)order[k] * each * rows);
-      };
-      // A head's product in a decode step is too small to divide. So threads take whole heads, and the pool runs the parts of
-      // each on the thread that has it.
-      if (use == Use::heads && pairs / chosen * each <= FewInputs::MOST && first.rows * first.pitch < 500'000)
-        Threads::shared().run(chosen, multiply_one);
-      else
-        for (int number = 0; number < chosen; ++number) multiply_one(number);
+      const Routing routing(x.read_all(space), from, to, pairs, each, use == Use::experts ? EXPERT_ROWS : pairs * each);
+      if (use == Use::experts) multiply_experts(first, routing, out, is_of_prompt);
+      else multiply_heads(first, routing, out, use);
       result.end(out);
     };
-  });
+  };
+  if (use != Use::experts || !stack.is_stored()) return Operation::make("Experts", s, shape, type, std::move(inputs), prepare);
+  return array(std::move(shape), type, std::make_shared<StoredExperts>(s, stack, which, prepare), std::move(inputs));
 }
 
 // x times a matrix, or times one for each head, as `matmul` broadcasts them. None for other shapes.
@@ -380,8 +315,7 @@ array quantized_matmul(const array& x, const array& w, const array& scales, cons
                        StreamOrDevice device) {
   const Stream s = to_stream(device);
   if (is_ours(x, s) && transpose && w.ndim() == 2)
-    if (const Blocks blocks = checked_blocks(w, x.shape(-1), mode); blocks != Blocks::none)
-      return Linear::make(x, {w.shape(0), 0, 0, {in_order(w, s)}, blocks}, s);
+    if (const auto matrix = of_blocks(w, x.shape(-1), mode, s)) return Linear::make(x, *matrix, s);
   if (is_ours(x, s))
     if (const auto ours = product(x, packed(w, scales, biases, group_size, bits, mode, s), transpose, s)) return *ours;
   static const auto mlx = original(&quantized_matmul);
@@ -401,10 +335,10 @@ array dequantize(const array& w, const array& scales, const std::optional<array>
   const BlockSize size = size_of(blocks);
   Shape shape = w.shape();
   shape.back() = shape.back() / size.bytes * size.weights;
-  checked_blocks(w, shape.back(), mode);
-  return Operation::make("Dequantize", s, std::move(shape), float32, {in_order(w, s)}, [=](const auto& in, array& out) {
-    return [=, from = in[0].template data<char>(), to = out.data<float>(), pitch = w.shape(-1), columns = out.shape(-1), rows = in[0].size() / w.shape(-1)] {
-      for (size_t row = 0; row < rows; ++row) read_blocks(blocks, from + row * pitch, columns, to + row * columns);
+  const Matrix matrix = *of_blocks(w, shape.back(), mode, s);
+  return Operation::make("Dequantize", s, std::move(shape), float32, matrix.arrays, [blocks](const auto& in, array& out) {
+    return [=, from = in[0].template data<char>(), to = out.data<float>(), pitch = in[0].shape(-1), columns = out.shape(-1), size = out.size()] {
+      read_rows(blocks, from, pitch, size / columns, columns, to);
     };
   });
 }
@@ -477,8 +411,7 @@ array gather_qmm(const array& x, const array& w, const array& scales, const std:
                  StreamOrDevice device) {
   const Stream s = to_stream(device);
   if (is_ours(x, s) && transpose && rhs && !lhs && w.ndim() == 3 && x.ndim() >= 2) {
-    if (const Blocks blocks = checked_blocks(w, x.shape(-1), mode); blocks != Blocks::none)
-      return experts(x, *rhs, {w.shape(1), 0, 0, {in_order(w, s)}, blocks}, s);
+    if (const auto blocks = of_blocks(w, x.shape(-1), mode, s)) return experts(x, *rhs, *blocks, s);
     const auto stack = packed(w, scales, biases, group_size, bits, mode, s);
     if (stack && stack->columns() == x.shape(-1)) {
       if (!global_scale) return experts(x, *rhs, *stack, s);
@@ -504,5 +437,22 @@ array gather_mm(array a, array b, std::optional<array> lhs, std::optional<array>
 
 }  // namespace mlx::core
 
-// The bits to which a prompt's activations are rounded, 16 or 8: for Python, by ctypes.
-extern "C" void meshinfer_use_prefill_bits(int bits) { has_narrow_prompts = bits == 8; }
+// For Python, by ctypes.
+
+// The bits to which a prompt's activations are rounded: 16, 8, or 0 for 8 with K-quants only.
+extern "C" void meshinfer_use_prefill_bits(int bits) { narrow_prompts = bits == 8 ? Narrow::all : bits ? Narrow::none : Narrow::k_quants; }
+
+extern "C" void meshinfer_use_step_choices(int choices) { step_choices = choices; }
+
+// Makes panels of a stack of matrices, in place. False: this type has none.
+extern "C" bool meshinfer_interleave(const char* type, char* values, int matrices, int rows, int pitch) {
+  const Blocks blocks = blocks_named(type);
+  if (!is_k_quant(blocks)) return false;
+  constexpr int BAND = 16 * PANEL_ROWS;
+  const int bands = (rows + BAND - 1) / BAND;
+  Threads::shared().run(matrices * bands, [&](int part) {
+    const int first = part % bands * BAND;
+    interleave_in_place(blocks, values + ((int64_t)(part / bands) * rows + first) * pitch, pitch, std::min(BAND, rows - first));
+  });
+  return true;
+}

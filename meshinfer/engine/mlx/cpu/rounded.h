@@ -70,22 +70,22 @@ constexpr bool SUMS_IN_HALVES = false;
 constexpr bool SUMS_IN_HALVES = true;
 #endif
 
-// Adds the products of four inputs with four weights to each lane. With SUMS_IN_HALVES, each half of a lane gets two of them.
-// The halves wrap around, so only their final values must fit 16 bits.
-inline Ints add_fours(Ints sum, Ints inputs, Ints weights) {
+// Adds the products of four unsigned bytes with four signed ones to each lane. With SUMS_IN_HALVES, each half of a lane gets two
+// of them. The halves wrap around, so only their final values must fit 16 bits.
+inline Ints add_fours(Ints sum, Ints a, Ints b) {
 #if defined(__AVX512VNNI__)
-  return (Ints)_mm512_dpbusd_epi32((__m512i)sum, (__m512i)inputs, (__m512i)weights);
+  return (Ints)_mm512_dpbusd_epi32((__m512i)sum, (__m512i)a, (__m512i)b);
 #elif defined(__AVXVNNI__)
-  return (Ints)_mm256_dpbusd_avx_epi32((__m256i)sum, (__m256i)inputs, (__m256i)weights);
+  return (Ints)_mm256_dpbusd_avx_epi32((__m256i)sum, (__m256i)a, (__m256i)b);
 #else
   using Bytes = VectorOf<char, 4 * W>::type;
   using Shorts = VectorOf<uint16_t, 2 * W>::type;
 #if defined(__AVX512F__)
-  const auto pairs = _mm512_maddubs_epi16((__m512i)inputs, (__m512i)weights);
+  const auto pairs = _mm512_maddubs_epi16((__m512i)a, (__m512i)b);
 #elif defined(__AVX2__)
-  const auto pairs = __builtin_ia32_pmaddubsw256((Bytes)inputs, (Bytes)weights);
+  const auto pairs = __builtin_ia32_pmaddubsw256((Bytes)a, (Bytes)b);
 #else
-  const auto pairs = __builtin_ia32_pmaddubsw128((Bytes)inputs, (Bytes)weights);
+  const auto pairs = __builtin_ia32_pmaddubsw128((Bytes)a, (Bytes)b);
 #endif
   return (Ints)((Shorts)sum + (Shorts)pairs);
 #endif
@@ -96,8 +96,51 @@ inline Ints negated_fours(Ints sum) { return SUMS_IN_HALVES ? (Ints)-(VectorOf<u
 inline Ints total_of_fours(Ints sum) { return SUMS_IN_HALVES ? add_pairs((WidePairs)sum, WidePairs{} + 1) : sum; }
 #else
 constexpr int INPUT_OFFSET = 0;
-constexpr bool SUMS_IN_HALVES = false;
+constexpr bool SUMS_IN_HALVES = !IN_BYTES;
+
+// The same with signed bytes on both sides.
+inline Ints add_fours(Ints sum, Ints a, Ints b) {
+  const int8x16_t x = (int8x16_t)a, y = (int8x16_t)b;
+#if defined(__ARM_FEATURE_DOTPROD)
+  return vdotq_s32(sum, x, y);
+#else
+  return (Ints)vaddq_s16((int16x8_t)sum, vpaddq_s16(vmull_s8(vget_low_s8(x), vget_low_s8(y)), vmull_high_s8(x, y)));
 #endif
+}
+#endif
+
+// The i-th signed byte of each word, as `scaled_fours` takes it.
+__attribute__((always_inline)) inline Ints scale_for_fours(Words bytes, int i) {
+  if constexpr (!SUMS_IN_HALVES) return (Ints)(bytes << (24 - 8 * i)) >> 24;
+  using Bytes = VectorOf<uint8_t, 4 * W>::type;
+  Words which;
+  for (int lane = 0; lane < W; ++lane) which[lane] = 0x01010101u * (4 * lane + i);
+  return (Ints)((WidePairs)__builtin_shuffle((Bytes)bytes, (Bytes)which) >> 8);
+}
+// The sums of `add_fours` times a scale, as one integer in each lane.
+inline Ints scaled_fours(Ints sum, Ints scale) { return SUMS_IN_HALVES ? add_pairs((WidePairs)sum, (WidePairs)scale) : sum * scale; }
+
+// A word in all lanes. As a float, it needs no arithmetic unit on AMD's processors.
+inline Ints in_all_lanes(const int32_t* word) {
+#if defined(__AVX2__) && !defined(__AVX512F__)
+  Ints lanes = (Ints)__builtin_ia32_vbroadcastss256((const float*)word);
+#else
+  Ints lanes = *word - Ints{};
+#endif
+  KEEP_IN_ORDER(lanes);
+  return lanes;
+}
+
+// The largest size of `count` numbers, a multiple of W. Not a number if one of them is none.
+inline float largest_size(const float* from, int count) {
+  Ints largest{};  // the order of positive floats is that of their bits, and what is no number comes last
+  for (int i = 0; i < count; i += W) {
+    const Ints size = (Ints)load(from + i) & 0x7fffffff;
+    largest = size > largest ? size : largest;
+  }
+  const int32_t bits = largest_lane<W>(largest);
+  return load<float>(&bits);
+}
 
 // COUNT inputs as integers with a scale. 16 bits change a result by some 1e-5 of its size, and 8 bits by 5e-3.
 // These words belong to a word of PER weights, in the order in which that is unpacked:
@@ -113,14 +156,7 @@ struct RoundedInputs {
   float sums[4];  // of 16 inputs each
 
   explicit RoundedInputs(const float* from) {
-    Ints largest{};  // the order of positive floats is that of their bits, and what is no number comes last
-    for (int i = 0; i < COUNT; i += W) {
-      const Ints size = (Ints)load(from + i) & 0x7fffffff;
-      largest = size > largest ? size : largest;
-    }
-    const int32_t bits = largest_lane<W>(largest);
-    float most;
-    std::memcpy(&most, &bits, 4);
+    const float most = largest_size(from, COUNT);
     const float inverse = most > 1e-30f ? MOST / most : 0;  // less becomes 0
     scale = most / MOST + most * 0;
     int32_t levels[COUNT];

@@ -59,6 +59,14 @@ inline Floats larger(Floats a, Floats b) { return a > b ? a : b; }
 #else
 #define KEEP_IN_REGISTER(v) asm("" : "+w"(v))
 #endif
+// The same, and such statements keep their order, so that few values are live at once.
+#if defined(__AVX512F__)
+#define KEEP_IN_ORDER(v) asm volatile("" : "+v"(v))
+#elif defined(__x86_64__)
+#define KEEP_IN_ORDER(v) asm volatile("" : "+x"(v))
+#else
+#define KEEP_IN_ORDER(v) asm volatile("" : "+w"(v))
+#endif
 
 // Lane i plus lane i + N / 2, and so on, down to four lanes.
 template <int N>

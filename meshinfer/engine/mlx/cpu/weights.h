@@ -19,6 +19,7 @@ struct Weights {
   const char* biases = nullptr;
   int64_t pitch = bits ? (int64_t)columns * bits / 8 : (int64_t)columns * bytes(format);
   Blocks blocks = Blocks::none;  // else `values` are blocks of a GGUF file, and only `pitch` has a meaning besides
+  bool is_interleaved = false;   // K-quants in panels (`k_blocks.h`)
 
   // MLX's MXFP4: the integers are indices into MXFP4_VALUES. It has no biases, so `biases` are the scales again.
   bool is_fp4() const { return format == Format::fp4_scale; }
@@ -26,10 +27,10 @@ struct Weights {
   bool has_small_floats() const { return format == Format::small_float_scale; }
   int groups() const { return bits ? columns / group : 0; }
   // The same matrix from row `first` on.
-  Weights from(int first) const {
+  Weights from(int64_t first) const {
     Weights w = *this;
     w.rows -= first, w.values += first * pitch;
-    if (bits) w.scales += (int64_t)first * groups() * bytes(format), w.biases += (int64_t)first * groups() * bytes(format);
+    if (bits) w.scales += first * groups() * bytes(format), w.biases += first * groups() * bytes(format);
     return w;
   }
 };

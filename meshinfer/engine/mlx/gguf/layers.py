@@ -28,6 +28,9 @@ UNUSED = "gguf."
 class BlockLayer(nn.Module):
     """Replaces a layer without quantisation. Its weights are set when the model's tensors are loaded."""
 
+    is_interleaved = False
+    """True: `weight` is in the CPU kernels' order (`cpu.weight_layout`), which only their products read."""
+
     def __init__(self, kind: str, replaced: nn.Module) -> None:
         nn.Module.__init__(self)  # and not those of MLX's layers, which make random weights
         self.mode, self.bits = kind, packing(kind)["bits"]
@@ -56,7 +59,8 @@ class BlockLayer(nn.Module):
     def quantised(self) -> dict[str, Any]:
         """What MLX's functions for quantised weights need, besides the inputs."""
         if _have_kernels():
-            return {"w": self.weight, "scales": self.weight, "mode": self.mode}  # these blocks have their scales inside
+            mode = self.mode + "+" * self.is_interleaved
+            return {"w": self.weight, "scales": self.weight, "mode": mode}  # these blocks have their scales inside
         return _arguments(self.mode, self.weight, at_once=self.weight_count)
 
 

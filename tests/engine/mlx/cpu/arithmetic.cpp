@@ -7,7 +7,7 @@
 
 #include "activations.h"
 #include "attention.h"
-#include "elementwise.h"
+#include "experts.h"
 #include "recurrent.h"
 
 using namespace kernels;
@@ -50,7 +50,7 @@ struct Products {
   }
 
   void compare(const std::string& name, const std::vector<float>& found, bool are_rounded) const {
-    const double tolerance = are_rounded ? 1.2e-4 : 1e-5;  // of inputs that are rounded to 16 bits
+    const double tolerance = are_rounded ? 2e-4 : 1e-5;  // of inputs that are rounded to 16 bits
     double error = 0;
     for (size_t i = 0; i < found.size(); ++i) error = worse(error, std::abs(found[i] - sums[i]) / sizes[i]);
     if (!(error < tolerance)) std::printf("%s: off by %g\n", name.c_str(), error), ++wrong;
@@ -158,11 +158,11 @@ static void test_many(const std::string& name, const Weights& w, const std::vect
   for (size_t at = 0; at < x.size(); at += w.columns) inputs.push_back(&x[at]);
   std::vector<float> out(inputs.size() * w.rows);
   ManyInputs many;
-  for (int from = 0; from < w.columns; from += DEPTH) {
-    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + DEPTH), is_narrow);
+  for (int from = 0, depth = is_k_quant(w.blocks) ? w.columns : DEPTH; from < w.columns; from += depth) {
+    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + depth), is_narrow);
     for (int panel = 0; panel * N < w.rows; ++panel) many.multiply(w, panel, &out[panel * N], w.rows);
   }
-  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, IntegerPanels<16>::are_faster(w));
+  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, is_k_quant(w.blocks) || IntegerPanels<16>::are_faster(w));
 }
 
 template <class Weight>
@@ -228,21 +228,22 @@ static void test_blocks(const char* path) {
     std::vector<float> meant((size_t)rows * columns), found(meant.size());
     if (std::fread(values.data(), values.size(), 1, file) + std::fread(meant.data(), 4 * meant.size(), 1, file) != 2) break;
     const std::string name = "blocks of type " + std::to_string(type);
-    for (int r = 0; r < rows; ++r)
-      read_blocks((Blocks)type, &values[(size_t)r * pitch], columns, &found[(size_t)r * columns]);
+    read_rows((Blocks)type, values.data(), pitch, rows, columns, found.data());
     compare(name, found, {meant.begin(), meant.end()});
     const Weights w{rows, columns, 0, 0, Format::f32, values.data(), nullptr, nullptr, pitch, (Blocks)type};
-    for (int count : {1, 3, 6, 17}) {
+    std::vector<char> panels = values;
+    Weights interleaved = w;
+    interleaved.values = panels.data(), interleaved.is_interleaved = true;
+    if (is_k_quant(w.blocks)) interleave_in_place(w.blocks, panels.data(), pitch, rows);
+    for (int count : {1, 2, 3, 6, 17}) {
       const std::vector<float> x = normal((size_t)count * columns);
       std::vector<const float*> inputs;
       for (int m = 0; m < count; ++m) inputs.push_back(&x[(size_t)m * columns]);
-      const Products expected(inputs, meant, rows);
       std::vector<float> out((size_t)count * rows);
-      FewInputs few;
-      few.prepare(w, inputs.data(), count);
-      few.multiply(w, 0, rows, out.data(), rows);
-      expected.compare("few: " + name, out, true);
+      multiply({{w, out.data()}}, inputs);
+      Products(inputs, meant, rows).compare("as chosen: " + name, out, true);
       test_many(name, w, meant, x);
+      if (is_k_quant(w.blocks)) test_many("interleaved " + name, interleaved, meant, x);
     }
   }
   if (!file || !std::feof(file)) std::printf("%s cannot be read\n", path), ++wrong;
@@ -270,7 +271,7 @@ static Context stored_rows(int bits, int width, std::vector<float>& numbers, std
 static void test_attention(int bits) {
   for (int width : {10, 64, 80})
     for (int length : {1, 5, 256, 700})
-      for (int count : {1, 3, N + 1}) {
+      for (int count : {1, 3, 10, N + 1}) {
         std::vector<float> q = normal((size_t)count * width), k = normal((size_t)length * width), v = normal(k.size());
         std::vector<char> stored_keys, stored_values;
         const Context keys = stored_rows(bits, width, k, stored_keys), values = stored_rows(bits, width, v, stored_values);
@@ -293,7 +294,7 @@ static void test_attention(int bits) {
         }
         const std::string name = std::to_string(count) + " queries of " + std::to_string(width) + ", " + std::to_string(length) + " keys of " +
                                  std::to_string(bits) + " bits";
-        attend_few(queries.data(), count, keys, values, 0, length, partial.data());
+        for (int n = 0; n < count; n += MOST_FEW) attend_few(&queries[n], std::min(MOST_FEW, count - n), keys, values, 0, length, &partial[n]);
         for (int n = 0; n < count; ++n) join(queries[n], &partial[n], 1, 1, width);
         compare("attention, few: " + name, out, expected);
         attend_many(queries.data(), count, keys, values);

@@ -45,7 +45,7 @@ def test_the_kernels_build() -> None:
 @pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
 @pytest.mark.parametrize("level", X86_LEVELS)
 def test_the_arithmetic_compiles_for_each_level(level: str) -> None:
-    headers = ("linear.h", "attention.h", "elementwise.h", "activations.h", "recurrent.h")
+    headers = ("experts.h", "attention.h", "elementwise.h", "activations.h", "recurrent.h")
     source = "".join(f'#include "{HERE / header}"\n' for header in headers)
     command = [str(COMPILER), "-std=c++20", *compiler_options(level), "-fsyntax-only", "-x", "c++", "-"]
     done = subprocess.run(command, input=source, capture_output=True, text=True, check=False)
@@ -101,7 +101,7 @@ def write_blocks(directory: Path) -> Path:
     with path.open("wb") as file:
         for number, kind in enumerate(KINDS, start=1):
             columns = 608 if BLOCK_SIZES[kind][0] == 32 else 512  # 19 small blocks: two eights, a pair and a single one
-            stored, meant = random_blocks(kind, 7, columns=columns)
+            stored, meant = random_blocks(kind, 39, columns=columns)
             file.write(struct.pack("<4i", number, *meant.shape, stored.shape[1]) + bytes(memoryview(stored)))
             file.write(meant.astype("<f4").tobytes())
     return path

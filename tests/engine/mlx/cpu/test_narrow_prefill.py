@@ -66,7 +66,7 @@ def test_packed_weights(bits: int, group: int, mode: str) -> None:
 @pytest.mark.parametrize("up_kind", ["q6_k", "q8_0"])
 def test_a_gated_layer_whose_matrices_differ(up_kind: str) -> None:
     (gate, gate_meant), (up, up_meant) = (random_blocks(kind, 75, columns=512) for kind in ("q4_k", up_kind))
-    x = normal(37, 512)
+    x = normal(137, 512)
 
     def compute() -> mx.array:
         left, right = (mx.quantized_matmul(x, w, scales=w, mode=kind) for w, kind in ((gate, "q4_k"), (up, up_kind)))
@@ -92,3 +92,12 @@ def test_decode_and_speculative_steps_keep_their_bits(tokens: int) -> None:
         in_bits(bits, lambda: mx.quantized_matmul(x, blocks, scales=blocks, mode="q4_k")) for bits in (8, 16)
     )
     np.testing.assert_array_equal(narrow, usual)
+
+
+@pytest.mark.parametrize(("kind", "bits"), [("q4_k", 8), ("q4_0", 16)])
+def test_by_default_only_k_quants_take_8_bits(kind: str, bits: int) -> None:
+    (blocks, _), x = random_blocks(kind, 75, columns=512), normal(40, 512)
+    automatic, chosen = (
+        in_bits(each, lambda: mx.quantized_matmul(x, blocks, scales=blocks, mode=kind)) for each in (0, bits)
+    )
+    np.testing.assert_array_equal(automatic, chosen)

@@ -1,0 +1,133 @@
+// The products of `linear.h`, divided among the threads. Called from a thread's part of other work, they stay on that thread.
+#pragma once
+#include "elementwise.h"
+#include "linear.h"
+#include "threads.h"
+
+namespace kernels {
+
+// One matrix of several that are multiplied with the same inputs, and where its result goes.
+struct Product {
+  Weights weights;
+  float* out;
+};
+
+// The weights for which a prompt's inputs are rounded to 8 bits.
+enum class Narrow { none, k_quants, all };
+inline std::atomic<Narrow> narrow_prompts{Narrow::none};
+// A step with fewer rows is a batch of decoding sessions or a speculative step. Its inputs always keep 16 bits.
+constexpr int PROMPT_ROWS = 32;
+
+inline bool takes_narrow_prompts(const Weights& w) {
+  return narrow_prompts == Narrow::all ? ManyInputs::faster_in_8_bits(w) : narrow_prompts == Narrow::k_quants && is_k_quant(w.blocks);
+}
+
+// Kept by the calling thread, for its next product.
+inline ManyInputs& many_inputs() {
+  static thread_local ManyInputs kept;
+  return kept;
+}
+
+// How many consecutive panels a thread takes, of `panels` in all. It fetches the next one while it multiplies, which matters until
+// arithmetic takes most of the time. With more inputs, single panels balance the threads better.
+inline int panels_in_share(int panels, int inputs) { return inputs > 64 ? 1 : std::max(1, panels / (8 * Threads::shared().count())); }
+
+// K-quants take all columns at once, so they take a prompt in bands of inputs: 7 % faster, since a band stays in the
+// second-level cache. Calls work(first, inputs) for each band. False: `x` needs no bands.
+template <class Work>
+bool in_bands(const Weights& w, const std::vector<const float*>& x, const Work& work) {
+  constexpr size_t BAND = 128;
+  if (!is_k_quant(w.blocks) || x.size() <= BAND) return false;
+  for (size_t band = 0, bands = (x.size() + BAND - 1) / BAND; band < bands; ++band) {
+    const size_t first = x.size() * band / bands, end = x.size() * (band + 1) / bands;
+    work((int64_t)first, std::vector<const float*>(x.begin() + first, x.begin() + end));
+  }
+  return true;
+}
+
+// All matrices have the same columns, bits and group, or K-quants, or other blocks. An expert gets only some of a prompt's rows.
+inline void multiply(const std::vector<Product>& products, const std::vector<const float*>& x, bool is_of_prompt = false) {
+  const auto multiply_band = [&](int64_t first, const std::vector<const float*>& band) {
+    std::vector<Product> own = products;
+    for (Product& product : own) product.out += first * product.weights.rows;
+    multiply(own, band);
+  };
+  if (in_bands(products[0].weights, x, multiply_band)) return;
+  auto& threads = Threads::shared();
+  const int count = (int)x.size();
+  const bool is_few = FewInputs::suits(products[0].weights, count);
+  int64_t bytes = 0;
+  int panels = 0;
+  for (const Product& product : products) bytes += product.weights.rows * product.weights.pitch, panels += product.weights.rows / N;
+  // Below some 100 KB of weights a second thread costs more than it brings.
+  const bool is_small = count <= FewInputs::MOST && (threads.count() == 1 || bytes < 100'000);
+  const int64_t share = bytes / (4 * threads.count());  // about four shares for each thread
+  struct Share {
+    const Product* product;
+    int from, to;
+  };
+  std::vector<Share> shares;
+  for (const Product& product : products) {
+    const int rows = product.weights.rows;
+    const int step = is_small ? rows
+                     : is_few ? std::max<int64_t>(64, share / product.weights.pitch / 4 * 4)
+                              : N * panels_in_share(panels, count);
+    for (int from = 0; from < rows; from += step) shares.push_back({&product, from, std::min(rows, from + step)});
+  }
+  const auto in_shares = [&](const auto& run) {
+    if (is_small) for (const Share& each : shares) run(each);
+    else threads.run((int)shares.size(), [&](int i) { run(shares[i]); });
+  };
+  if (is_few) {
+    static thread_local FewInputs kept;
+    FewInputs& in = kept;  // named in a lambda, `kept` would be that of the thread that runs it
+    in.prepare(products[0].weights, x.data(), count);
+    return in_shares([&](const Share& share) {
+      const auto& [product, from, to] = share;
+      in.multiply(product->weights, from, to, product->out, product->weights.rows);
+    });
+  }
+  const auto gains = [](const Product& each) { return takes_narrow_prompts(each.weights); };
+  const bool is_narrow = (is_of_prompt || count >= PROMPT_ROWS) && std::all_of(products.begin(), products.end(), gains);
+  ManyInputs& in = many_inputs();
+  in.each_part(products[0].weights, x.data(), count, is_narrow, [&] {
+    in_shares([&](const Share& share) {
+      const auto& [product, from, to] = share;
+      for (int row = from; row < to; row += N) in.multiply(product->weights, row / N, product->out + row, product->weights.rows);
+    });
+  });
+}
+
+// activation(gate) * up for matrices of the same shape.
+inline void multiply_gated(Gate times, const Weights& gate, const Weights& up, const std::vector<const float*>& x, float* out,
+                           bool is_of_prompt = false) {
+  const auto multiply_band = [&](int64_t first, const std::vector<const float*>& band) {
+    multiply_gated(times, gate, up, band, out + first * gate.rows);
+  };
+  if (in_bands(gate, x, multiply_band)) return;
+  const int count = (int)x.size();
+  if (FewInputs::suits(gate, count)) {
+    std::vector<float> right((size_t)count * up.rows);
+    multiply({{gate, out}, {up, right.data()}}, x);
+    return times(out, right.data(), out, (int64_t)right.size());
+  }
+  // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
+  const bool gains = takes_narrow_prompts(gate) && takes_narrow_prompts(up);
+  ManyInputs& in = many_inputs();
+  in.prepare(gate, x.data(), count, 0, gate.columns, (is_of_prompt || count >= PROMPT_ROWS) && gains);
+  const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
+  Threads::shared().run((panels + step - 1) / step, [&](int share) {
+    static thread_local std::vector<float> kept;
+    kept.resize((size_t)count * N);
+    float* const right = kept.data();  // each use of `kept` would look up the thread's storage
+    for (int panel = share * step; panel < std::min(panels, (share + 1) * step); ++panel) {
+      float* to = out + panel * N;
+      in.multiply(gate, panel, to, gate.rows);
+      in.multiply(up, panel, right, N);
+      for (int m = 0; m < count; ++m, to += gate.rows)
+        times(to, right + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
+    }
+  });
+}
+
+}  // namespace kernels

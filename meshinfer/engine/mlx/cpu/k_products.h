@@ -1,0 +1,254 @@
+// Products of any number of inputs with K-quants, in the panels of `k_blocks.h`.
+//
+// An input is rounded to one plane of bytes (8 bits), or to two (16 bits): the second has what the first has left. A group's
+// scale multiplies its sum as an integer, so sums become float32 only once in INPUT_GROUP columns.
+//
+// One or two inputs are multiplied with the panel as it lies. For more, it is unpacked to bytes first. Both take the same steps,
+// so an input's result does not depend on the other inputs.
+#pragma once
+#include "k_blocks.h"
+#include "rounded.h"
+#include "threads.h"
+#include "weights.h"
+
+namespace kernels {
+
+class InputsOfKQuants {
+ public:
+  void prepare(const float* const* x, int count, int columns, bool is_narrow) {
+    count_ = count, blocks_ = columns / K_COLUMNS, planes_ = is_narrow ? 1 : 2;
+    tiles_ = (count * planes_ + MOST_PLANES - 1) / MOST_PLANES;
+    if (const size_t size = (size_t)count * blocks_ * planes_; size > rounded_.size()) rounded_.resize(size);
+    in_parts(tiles_, MOST_PLANES * columns, [&](int from, int to) {
+      for (int tile = from; tile < to; ++tile) {  // its planes lie in the order of their use: block after block
+        const int first = first_input(tile), inputs = first_input(tile + 1) - first;
+        for (int m = 0; m < inputs; ++m)
+          for (int k = 0; k < blocks_; ++k)
+            round(x[first + m] + k * K_COLUMNS, &rounded_[((size_t)first * blocks_ + k * inputs + m) * planes_]);
+      }
+    });
+  }
+
+  // out[m * stride + r] for up to PANEL_ROWS rows of weights from `row` on.
+  void multiply(const Weights& w, int row, float* out, int64_t stride) const {
+    with_k_type(w.blocks, [&]<class Type>(Type*) {
+      const int rows = std::min(PANEL_ROWS, w.rows - row);
+      const int64_t size = PANEL_ROWS * w.pitch;
+      const char* panel = w.values + row * w.pitch;
+      const char* ahead = panel + (count_ <= MOST_DIRECT ? AHEAD_BYTES : size);
+      if (!w.is_interleaved || rows < PANEL_ROWS) {
+        char* const copy = scratch<char>(size);
+        interleave<Type>(panel, w.pitch, rows, copy);
+        ahead = panel + size, panel = copy;
+      }
+      if (count_ <= MOST_DIRECT) return run<Direct<Type>, MOST_DIRECT * 2>(panel, ahead, rows, out, stride);
+      auto* const unpacked = scratch<UnpackedBlock<Type>>(blocks_);
+      for (int k = 0; k < blocks_; ++k) unpacked[k].set(panel + k * Type::BYTES * PANEL_ROWS);
+      run<Unpacked<Type>, MOST_PLANES>((const char*)unpacked, ahead, rows, out, stride);
+    });
+  }
+
+ private:
+  static constexpr int MOST_PLANES = VECTOR_REGISTERS == 32 ? 8 : 6;  // of a tile; each takes two registers for its sums
+  static constexpr int MOST_DIRECT = 2, AHEAD_BYTES = 3072;
+  static constexpr int INPUT_GROUP = 128;  // columns with one scale; llama.cpp has 256
+  static constexpr float LOW_STEPS = 254;  // of the second plane in one step of the first
+
+  // One block of an input.
+  struct Plane {
+    int32_t words[K_COLUMNS / 4];
+    float scales[K_COLUMNS / INPUT_GROUP];
+    float sums_of_32[K_COLUMNS / 32], sums_of_16[K_COLUMNS / 16];  // in an input's first plane, for both
+    int32_t starts[K_COLUMNS / 16];                                // sums of `add_fours` with weights of -K_ZERO
+  };
+
+  // Tiles are equally full: a last one with few inputs would read the panel for little.
+  int first_input(int tile) const { return (int)((int64_t)count_ * tile / tiles_); }
+
+  template <class T>
+  static T* scratch(size_t count) {
+    struct alignas(64) Line {
+      char bytes[64];
+    };
+    static thread_local std::vector<Line> kept[2];
+    auto& own = kept[sizeof(T) > 1];
+    if (64 * own.size() < count * sizeof(T)) own.resize(count * sizeof(T) / 64 + 1);
+    return (T*)own.data();
+  }
+
+  void round(const float* __restrict x, Plane* __restrict planes) const {
+    constexpr float MAGIC = 12582912.0f;  // 1.5 * 2^23: the lowest bits of a sum with it become the integer
+    std::fill_n(planes[0].sums_of_16, K_COLUMNS / 16, 0.0f);
+    for (int h = 0; h < K_COLUMNS / INPUT_GROUP; ++h, x += INPUT_GROUP) {
+      const float most = largest_size(x, INPUT_GROUP), inverse = most > 1e-30f ? 127 / most : 0;  // less becomes 0
+      float scale = most / 127 + most * 0, steps[INPUT_GROUP];
+      for (int i = 0; i < INPUT_GROUP; ++i) steps[i] = x[i] * inverse;
+      for (int p = 0; p < planes_; ++p, scale /= LOW_STEPS) {
+        int8_t* const bytes = (int8_t*)planes[p].words + h * INPUT_GROUP;
+        for (int i = 0; i < INPUT_GROUP; ++i) {
+          const float rounded = steps[i] + MAGIC;
+          bytes[i] = (int8_t)load<int32_t>(&rounded), steps[i] = (steps[i] - (rounded - MAGIC)) * LOW_STEPS;
+        }
+        planes[p].scales[h] = scale;
+        for (int i = 0, g = h * INPUT_GROUP / 16; i < INPUT_GROUP; i += 16, ++g) {
+          const auto [low, high] = sums_of_halves(bytes + i);
+          planes[0].sums_of_16[g] += (low + high) * scale;
+          planes[p].starts[g] = SUMS_IN_HALVES ? (-K_ZERO * low & 0xffff) | (uint32_t)(-K_ZERO * high) << 16 : -K_ZERO * (low + high);
+        }
+      }
+    }
+    for (int g = 0; g < K_COLUMNS / 32; ++g) planes[0].sums_of_32[g] = planes[0].sums_of_16[2 * g] + planes[0].sums_of_16[2 * g + 1];
+  }
+
+  // Of 16 bytes, the sum of those in the lower halves of their words, and that of the others.
+  static std::pair<int, int> sums_of_halves(const int8_t* bytes) {
+    using Shorts = VectorOf<int16_t, 8>::type;
+    Shorts sums = load<Shorts>(bytes);
+    sums = (sums << 8 >> 8) + (sums >> 8);
+    sums += __builtin_shuffle(sums, Shorts{4, 5, 6, 7, 0, 1, 2, 3});
+    sums += __builtin_shuffle(sums, Shorts{2, 3, 0, 1, 6, 7, 4, 5});
+    return {sums[0], sums[1]};
+  }
+
+  // Readers of one register's rows of a block. `scale` is as `scaled_fours` takes it.
+  template <class Type>
+  struct Direct : Type {
+    static constexpr bool IS_DIRECT = true;
+    static constexpr int STEP = Type::BYTES * PANEL_ROWS;  // bytes from block to block
+    Direct(const char* block, int part) : Type{{block, part}} {}
+    __attribute__((always_inline)) Ints scale(int g) const { return scale_for_fours(this->scales(g / 4), g % 4); }
+    __attribute__((always_inline)) Floats minimum(int g) const { return minimum_of<Type>(*this, g); }
+  };
+
+  template <class Type>
+  struct UnpackedBlock {
+    static constexpr int GROUPS = K_COLUMNS / Type::GROUP;
+    Words fours[K_COLUMNS / 4][2];
+    Ints scales[GROUPS][2];
+    Floats factors[2], minima[Type::HAS_MINIMA ? GROUPS : 1][2];
+
+    __attribute__((noinline)) void set(const char* __restrict block) __restrict {
+      for (int part = 0; part < 2; ++part) {
+        const Direct<Type> from(block, part);
+        factors[part] = from.factor();
+        repeat<GROUPS, true>([&](int g) __attribute__((always_inline)) {
+          scales[g][part] = from.scale(g);
+          if constexpr (Type::HAS_MINIMA) minima[g][part] = from.minimum(g);
+#pragma GCC unroll 8
+          for (int j = 0, i = g * Type::GROUP / 4; j < Type::GROUP / 4; ++j) fours[i + j][part] = from.four(i + j);
+        });
+      }
+    }
+  };
+
+  template <class Type>
+  struct Unpacked {
+    static constexpr bool IS_DIRECT = false;
+    static constexpr int STEP = sizeof(UnpackedBlock<Type>), BYTES = Type::BYTES;
+    static constexpr int WIDTH = Type::WIDTH, GROUP = Type::GROUP, HAS_MINIMA = Type::HAS_MINIMA;
+    const UnpackedBlock<Type>& block;
+    int part;
+    Unpacked(const char* at, int own) : block(*(const UnpackedBlock<Type>*)at), part(own) {}
+    Words four(int64_t i) const { return block.fours[i][part]; }
+    Ints scale(int64_t g) const { return block.scales[g][part]; }
+    Floats factor() const { return block.factors[part]; }
+    Floats minimum(int64_t g) const { return block.minima[g][part]; }
+  };
+
+  template <int COUNT, bool IS_UNROLLED, class Step>
+  __attribute__((always_inline)) static void repeat(const Step& step) {
+    if constexpr (IS_UNROLLED) {
+#pragma GCC unroll 16
+      for (int i = 0; i < COUNT; ++i) step(i);
+    } else {
+#pragma GCC unroll 1
+      for (int64_t i = 0; i < COUNT; ++i) step(i);
+    }
+  }
+
+  // Multiplies all tiles with a panel, and meanwhile fetches as many bytes from `ahead` on.
+  template <class Reader, int MOST>
+  void run(const char* panel, const char* ahead, int rows, float* out, int64_t stride) const {
+    using Kernel = decltype(&products<Reader, 1, 1>);
+    constexpr int NARROW = Reader::IS_DIRECT ? MOST_DIRECT : MOST;
+    static constexpr auto kernels = []<int... I>(std::integer_sequence<int, I...>) {
+      return std::array<std::array<Kernel, NARROW>, 2>{{{products<Reader, I + 1, 1>...}, {products<Reader, std::min(I + 1, MOST / 2), 2>...}}};
+    }(std::make_integer_sequence<int, NARROW>());
+    const int share = (Reader::BYTES * PANEL_ROWS + tiles_ - 1) / tiles_;  // of each block
+    for (int tile = 0; tile < tiles_; ++tile, ahead += share * blocks_) {
+      const int first = first_input(tile), inputs = first_input(tile + 1) - first;
+      Floats totals[MOST][2];
+      kernels[planes_ - 1][inputs - 1](panel, &rounded_[(size_t)first * blocks_ * planes_], blocks_, ahead, share, totals);
+      for (int m = 0; m < inputs; ++m) {
+        float* const to = out + (first + m) * stride;
+        if (rows == PANEL_ROWS) store(to, totals[m][0]), store(to + W, totals[m][1]);
+        else std::memcpy(to, totals[m], 4 * rows);
+      }
+    }
+  }
+
+  // results[m] = the m-th input times the panel.
+  template <class Reader, int M, int PLANES>
+  __attribute__((noinline)) static void products(const char* panel, const Plane* x, int blocks, const char* ahead, int share,
+                                                 Floats (*results)[2]) {
+    // The halves of `add_fours` hold 16 products with 4 bits. With more bits they hold 8, if those of 6 bits start at -K_ZERO.
+    constexpr int SPAN = SUMS_IN_HALVES && Reader::WIDTH > 4 ? 16 : Reader::GROUP, P = M * PLANES;
+    constexpr int SPANS = K_COLUMNS / SPAN, LINES = Reader::BYTES * PANEL_ROWS / 64 / SPANS / (Reader::IS_DIRECT ? 1 : 2) + 1;
+    const int64_t step = (share + SPANS * LINES - 1) / (SPANS * LINES);
+    Floats totals[M][2] = {};
+    for (int k = 0; k < blocks; ++k, panel += Reader::STEP, x += P, ahead += share) {
+      const Reader weights[2] = {{panel, 0}, {panel, 1}};
+      const char* fetched = ahead;
+      repeat<K_COLUMNS / INPUT_GROUP, Reader::IS_DIRECT>([&](auto h) __attribute__((always_inline)) {
+        Ints scaled[P][2] = {};
+        repeat<INPUT_GROUP / SPAN, Reader::IS_DIRECT>([&](auto within) __attribute__((always_inline)) {
+          const auto span = h * (INPUT_GROUP / SPAN) + within;
+          for (int line = 0; line < LINES; ++line, fetched += step) __builtin_prefetch(fetched, 0, Reader::IS_DIRECT ? 3 : 2);
+          Ints sums[P][2] = {};
+          if constexpr (!Reader::HAS_MINIMA)
+            for (int p = 0; p < P; ++p) sums[p][0] = sums[p][1] = in_all_lanes(x[p].starts + span);
+#pragma GCC unroll 8
+          for (int j = 0; j < SPAN / 4; ++j) {
+            const auto i = span * (SPAN / 4) + j;
+            Ints fours[2] = {(Ints)weights[0].four(i), (Ints)weights[1].four(i)};
+            KEEP_IN_REGISTER(fours[0]);
+            KEEP_IN_REGISTER(fours[1]);
+#pragma GCC unroll 8
+            for (int p = 0; p < P; ++p) {
+              const Ints inputs = in_all_lanes(x[p].words + i);
+              for (int part = 0; part < 2; ++part) {
+                sums[p][part] = add_fours(sums[p][part], fours[part], inputs);
+                KEEP_IN_ORDER(sums[p][part]);  // else GCC multiplies first and adds later, through the stack
+              }
+            }
+          }
+          for (int part = 0; part < 2; ++part) {
+            const Ints scale = weights[part].scale(span * SPAN / Reader::GROUP);
+#pragma GCC unroll 8
+            for (int p = 0; p < P; ++p) scaled[p][part] += scaled_fours(sums[p][part], scale);
+          }
+        });
+        for (int part = 0; part < 2; ++part) {
+          const Floats factor = weights[part].factor();
+#pragma GCC unroll 8
+          for (int p = 0; p < P; ++p) totals[p / PLANES][part] += __builtin_convertvector(scaled[p][part], Floats) * (factor * x[p].scales[h]);
+        }
+      });
+      if constexpr (Reader::HAS_MINIMA)
+        repeat<K_COLUMNS / Reader::GROUP, true>([&](int g) __attribute__((always_inline)) {
+          const Floats minima[2] = {weights[0].minimum(g), weights[1].minimum(g)};
+#pragma GCC unroll 8
+          for (int m = 0; m < M; ++m) {
+            const Plane& own = x[m * PLANES];
+            for (int part = 0; part < 2; ++part) totals[m][part] += minima[part] * (Reader::GROUP == 32 ? own.sums_of_32 : own.sums_of_16)[g];
+          }
+        });
+    }
+    std::memcpy(results, totals, sizeof totals);
+  }
+
+  int count_ = 0, blocks_ = 0, planes_ = 0, tiles_ = 0;
+  std::vector<Plane> rounded_;
+};
+
+}  // namespace kernels

@@ -1,0 +1,46 @@
+"""Interleaves the rows of GGUF's K-quants in place, as the CPU kernels multiply them (`k_blocks.h`).
+
+The kernels also take rows as the file has them, but must then interleave them in every product.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterable
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx import nn
+from numpy.typing import NDArray
+
+from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLayer
+
+
+def interleave_weights(model: nn.Module, loaded: Iterable[mx.array]) -> None:
+    """Interleave the model's matrices that are among the `loaded` arrays. Embeddings stay, because their rows are looked up."""
+    own, users = {id(array) for array in loaded}, dict[int, list[BlockLayer]]()
+    for layer in model.modules():
+        if isinstance(layer, BlockLayer) and id(layer.weight) in own and not layer.is_interleaved:
+            users.setdefault(np.asarray(layer.weight).ctypes.data, []).append(layer)  # tied weights share their memory
+    for layers in users.values():
+        if not any(isinstance(layer, BlockEmbedding) for layer in layers):
+            is_interleaved = _interleave(layers[0].mode, np.asarray(layers[0].weight))
+            for layer in layers:
+                layer.is_interleaved = is_interleaved
+
+
+def _interleave(kind: str, blocks: NDArray[np.uint8]) -> bool:
+    """Interleave a matrix or a stack of them. False if it stays as it is."""
+    rows, pitch = blocks.shape[-2:]
+    matrices = blocks.size // (rows * pitch)
+    return blocks.flags.c_contiguous and _function()(kind.encode(), blocks.ctypes.data, matrices, rows, pitch)
+
+
+@cache
+def _function() -> Any:
+    function = ctypes.CDLL(None).meshinfer_interleave
+    function.argtypes = [ctypes.c_char_p, ctypes.c_void_p, *[ctypes.c_int] * 3]
+    function.restype = ctypes.c_bool
+    return function
