@@ -42,7 +42,7 @@ SECTIONS = {
     "engine": Section("cpu --threads 2"),
     "linear-attention": Section("linear_attention"),
     "kv-formats": Section("kv_formats --tokens 1024", "--rounds 1 --tokens 256"),
-    "prefill-activations": Section("prefill_activations", "--rounds 1 --tokens 256 --prompts 2"),
+    "prefill-activations": Section("prefill_activations", "--tokens 256 --prompts 1 --models granite"),
     "pipeline": Section("rivals"),
     "llama-engine": Section("llama_engine", "--rounds 1 --shapes hybrid"),
     "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),

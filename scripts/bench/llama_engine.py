@@ -1,13 +1,12 @@
-"""Both engines over HTTP, compared with `llama-bench`: on one node, and on three against three RPC servers.
+"""The llama.cpp engine over HTTP, compared with `llama-bench`: on one node, and on three against three RPC servers.
 
-    python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--tokens 256] [--shapes dense moe hybrid] [--sides llama mlx]
-    python -m scripts.bench.llama_engine --tokens 16000 --rounds 1 --shapes moe hybrid-moe --sides mlx
+    python -m scripts.bench.llama_engine [--threads 2] [--rounds 3] [--tokens 256] [--shapes dense moe hybrid] [--sides llama split]
 
 All take the same GGUF file, with random Q4_K_M weights, and have the same number of threads in each process. They alternate
 in each round. `llama-bench` neither samples nor makes text; our time to the first token includes both. An idle machine is assumed.
 
-`llama-bench` gets its best setting of flash attention and repacking, separately for prefill and decode. MLX's prefill skips
-the last layer's attention, which flatters it with few layers. So its rate is also given as if that layer cost as much as the others.
+`llama-bench` gets its best setting of flash attention and repacking, separately for prefill and decode.
+For the MLX engine, see `cpu_rival`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ import os
 import subprocess
 import time
 from collections.abc import Sequence
-from statistics import median
 from typing import Any, NamedTuple
 
 from meshinfer.base.ids import ModelId, NodeId
@@ -47,16 +45,13 @@ class Side(NamedTuple):
     """One of our rows, and the row of llama.cpp that alternates with it."""
 
     title: str
-    engine: str
-    nodes: slice
-    rival: str = ""
+    nodes: int
+    rival: str
 
 
 SIDES = {
-    "llama": Side("meshinfer, llama.cpp engine", "llama", slice(1), "`llama-bench`"),
-    "mlx": Side("meshinfer, MLX engine", "mlx", slice(1), "`llama-bench`"),
-    "int8": Side("the same with int8 prefill", "mlx", slice(1, 2)),
-    "split": Side("meshinfer, llama.cpp engine, three nodes", "llama", slice(STAGES), "three RPC servers"),
+    "llama": Side("meshinfer, llama.cpp engine", 1, "`llama-bench`"),
+    "split": Side("meshinfer, llama.cpp engine, three nodes", STAGES, "three RPC servers"),
 }
 
 
@@ -76,9 +71,8 @@ def main() -> None:
     prefill = f"prefill of {given.tokens:,} tokens, tokens/s"
     header(f"random weights, {given.threads} threads", "", prefill, "decode, tokens/s", "predicted")
     with agent_group(OneMachine, assets.STORE, 0, 5 * GIB) as group:
-        for index in range(max(SIDES[each].nodes.stop for each in given.sides)):
-            activations = "int8" if index == SIDES["int8"].nodes.start else "int16"
-            group.options = ("--set", "standby=false", "--set", f"prefill_activations={activations}")
+        group.options = ("--set", "standby=false")
+        for index in range(max(SIDES[each].nodes for each in given.sides)):
             group.start(f"n{index}")
             group.wait_for_probes()
         group.wait_settled()
@@ -92,26 +86,22 @@ def main() -> None:
 
 def compare(group: AgentGroup[OneMachine], shape: str, side: Side, given: argparse.Namespace) -> list[tuple[str, ...]]:
     """One model has one instance, so each placement alternates with its rival, and the sides follow each other."""
-    model, nodes, ours, theirs = ModelId(f"bench/{shape}"), group.node_ids()[side.nodes], list[Rates](), list[Rates]()
+    model, nodes, ours, theirs = ModelId(f"bench/{shape}"), group.node_ids()[: side.nodes], list[Rates](), list[Rates]()
     group.free()
-    expected = predicted(group, model, side.engine, nodes[0], given.tokens) if len(nodes) == 1 else ""
-    group.engines = (side.engine,)
+    expected = predicted(group, model, "llama", nodes[0], given.tokens) if len(nodes) == 1 else ""
+    group.engines = ("llama",)
     group.add(nodes, model)
     answer(group, model, 8, 4)
     programs, settings = assets.llama_cpp(), ""
     with rpc_servers(programs, len(nodes), given.threads) if len(nodes) > 1 else contextlib.nullcontext([]) as servers:
         for _ in range(given.rounds):
-            if side.rival:
-                rates, settings = llama_bench(
-                    [str(programs / "llama-bench"), "-t", given.threads, *servers], shape, given.tokens
-                )
-                theirs.append(rates)
+            command = [str(programs / "llama-bench"), "-t", given.threads, *servers]
+            rates, settings = llama_bench(command, shape, given.tokens)
+            theirs.append(rates)
             ours.append(answer(group, model, given.tokens, ANSWER_TOKENS))
     prefill, decode = map(spread, zip(*ours, strict=True))
-    if side.engine == "mlx" and not SHAPES[shape].value_heads:
-        prefill += f"; {median(rate for rate, _ in ours) * (1 - 1 / SHAPES[shape].layers):.1f} with the last layer"
-    rival = [(f"{side.rival}, {settings}", *map(spread, zip(*theirs, strict=True)), "")] if theirs else []
-    return [*rival, (side.title, prefill, decode, expected)]
+    rival = f"{side.rival}, {settings}", *map(spread, zip(*theirs, strict=True)), ""
+    return [rival, (side.title, prefill, decode, expected)]
 
 
 def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_id: NodeId, tokens: int) -> str:

@@ -1,9 +1,10 @@
-"""What the setting `prefill_activations` gains and costs in the CPU kernels: speed, loss, and the text after a failover.
+"""What a prompt's 8-bit activations cost in the CPU kernels, against llama.cpp on the same Q4_K_M file with real weights.
 
-    python -m scripts.bench.prefill_activations [--tokens 1024] [--rounds 3] [--prompts 12]
+    python -m scripts.bench.prefill_activations [--tokens 2048] [--models smollm2 granite] [--prompts 6]
 
-The model is SmolLM2-360M-Instruct with weights of 4 bits, and the text is that of `kv_formats`. A failover without a replica
-prefills the prompt and the tokens so far. It counts as the same if greedy decoding then gives the same tokens as without it.
+The text is that of `kv_formats`. The loss varies by chance with any rounding, so the Kullback-Leibler divergence from `int16` is
+given too. A failover without a replica prefills the prompt and the tokens so far. It counts as the same if greedy decoding then
+gives the same tokens as without it. The first run converts the models with llama.cpp's converter, which installs torch.
 """
 
 # ruff: noqa: PLC0415 - the CPU kernels are loaded before MLX
@@ -12,70 +13,149 @@ from __future__ import annotations
 
 import argparse
 import ctypes
+import json
+import re
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import TYPE_CHECKING, Any
 
+import gguf
+import numpy as np
+from numpy.typing import NDArray
+
 from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.system.cpu import thread_count
 from scripts.bench import assets
-from scripts.bench.kv_formats import Speed, downloaded, loss, speed, stage_and_text
-from scripts.bench.tables import header, row, spread
+from scripts.bench.tables import header, row
+from tests.real_ollama import run_with_torch
 
 if TYPE_CHECKING:
-    from meshinfer.engine.mlx.stage import Stage
+    from mlx import nn
 
-BITS = (16, 8)
-HALF_TOKENS = 40
-"""Generated before the failover, and after it."""
+MODELS = {"smollm2": "HuggingFaceTB/SmolLM2-1.7B-Instruct", "granite": "ibm-granite/granite-3.1-1b-a400m-instruct"}
+SETTINGS = {"int16": 16, "auto": 0}
+HALF_TOKENS, PROMPT_TOKENS = 24, 64
+"""Generated before a failover and after it; of its prompt."""
+NAMES = {
+    "token_embd": "embed_tokens", "output_norm": "norm", "attn_norm": "input_layernorm", "ffn_norm": "post_attention_layernorm",
+    "attn_q": "self_attn.q_proj", "attn_k": "self_attn.k_proj", "attn_v": "self_attn.v_proj", "attn_output": "self_attn.o_proj",
+    "ffn_gate_inp": "block_sparse_moe.router.layer",
+    **{f"ffn_{each}": f"mlp.{each}_proj" for each in ("gate", "up", "down")},
+    **{f"ffn_{each}_exps": f"block_sparse_moe.switch_mlp.{each}_proj" for each in ("gate", "up", "down")},
+}  # fmt: skip
+"""mlx-lm's names for GGUF's. An agent would give Granite's file to llama.cpp."""
+Logits = NDArray[np.float32]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tokens", type=int, default=1024)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--prompts", type=int, default=12)
+    parser.add_argument("--tokens", type=int, default=2048)
+    parser.add_argument("--models", nargs="+", default=list(MODELS), choices=MODELS)
+    parser.add_argument("--prompts", type=int, default=6, help="for failovers")
     given = parser.parse_args()
     use_bits = ctypes.CDLL(str(prepare_process(build=True).kernels.path)).meshinfer_use_prefill_bits
-    stage, tokens = stage_and_text(quantized(), given.tokens)
-    size = len(tokens) // given.prompts
-    prompts = [tokens[index * size :][:size] for index in range(given.prompts)]
-    losses, same, speeds = dict[int, float](), dict[int, int](), {bits: list[Speed]() for bits in BITS}
-    for bits in BITS:
-        use_bits(bits)
-        losses[bits], same[bits] = loss(stage, tokens, "f16"), sum(survives_failover(stage, each) for each in prompts)
-    for bits in BITS * given.rounds:
-        use_bits(bits)
-        speeds[bits].append(speed(stage, tokens, "f16"))
-    header("activations", "loss", "change", "same text after a failover", "prefill, tokens/s", "decode, tokens/s")
-    for bits, found in speeds.items():
-        row(
-            f"int{bits}",
-            f"{losses[bits]:.5f}",
-            f"{losses[bits] / losses[16] - 1:+.3%}",
-            f"{same[bits]} of {len(prompts)}",
-            spread(each.prefill_tokens_per_second for each in found),
-            spread(each.decode_tokens_per_second for each in found),
-        )
+    from huggingface_hub import snapshot_download
+    from tokenizers import Tokenizer
+
+    header("Q4_K_M", "", "loss", "divergence from `int16`", "same text after a failover")
+    for name in given.models:
+        source = Path(snapshot_download(MODELS[name], allow_patterns=["*.json", "*.txt", "model.safetensors"]))
+        text = " ".join(topics["specialnames"].split())
+        tokens = Tokenizer.from_file(str(source / "tokenizer.json")).encode(text).ids[: given.tokens]
+        file = quantised(source, name)
+        model, exact = loaded(source, file), None
+        prompts = [tokens[index * PROMPT_TOKENS :][:PROMPT_TOKENS] for index in range(given.prompts)]
+        for setting, bits in SETTINGS.items():
+            use_bits(bits)
+            found = log_probabilities(our_logits(model, tokens))
+            same = f"{sum(survives_failover(model, each) for each in prompts)} of {len(prompts)}"
+            title, exact = (MODELS[name].partition("/")[2], found) if exact is None else ("", exact)
+            row(title, f"`{setting}`", *errors(found, exact, tokens), same)
+        assert exact is not None
+        row("", "llama.cpp", *errors(log_probabilities(llama_logits(file, tokens)), exact, tokens), "")
 
 
-def quantized() -> Path:
-    from mlx_lm import convert
+def quantised(source: Path, name: str) -> Path:
+    import llama_cpp
 
-    if not (directory := assets.ASSETS / "smollm2-360m-4bit").exists():
-        convert(str(downloaded()), str(directory), quantize=True)
-    return directory
+    if not (file := assets.ASSETS / f"{name}.Q4_K_M.gguf").exists():
+        converter = assets.llama_cpp_source() / "vendor" / "llama.cpp" / "convert_hf_to_gguf.py"
+        halves, part = file.with_suffix(".bf16"), file.with_suffix(".part")
+        run_with_torch(converter, source, "--outtype", "bf16", "--outfile", halves)
+        options = llama_cpp.llama_model_quantize_default_params()
+        options.ftype = llama_cpp.LLAMA_FTYPE_MOSTLY_Q4_K_M
+        if llama_cpp.llama_model_quantize(bytes(halves), bytes(part), ctypes.pointer(options)):
+            raise SystemExit(f"llama.cpp cannot quantise {halves}")
+        halves.unlink()
+        part.rename(file)
+    return file
 
 
-def survives_failover(stage: Stage, prompt: list[int]) -> bool:
-    whole = greedy(stage, prompt, 2 * HALF_TOKENS)
-    return greedy(stage, prompt + whole[:HALF_TOKENS], HALF_TOKENS) == whole[HALF_TOKENS:]
-
-
-def greedy(stage: Stage, prompt: list[int], count: int) -> list[int]:
+def loaded(source: Path, file: Path) -> nn.Module:
     import mlx.core as mx
 
-    cache, found = stage.make_cache(), list[int]()
+    from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+    from meshinfer.engine.mlx.gguf.layers import use_blocks
+    from meshinfer.engine.mlx.loader import model_classes
+
+    def path(tensor: Any) -> str:
+        layer, name = re.fullmatch(r"(?:blk(\.\d+)\.)?(\w+)\.weight", tensor.name).groups()  # type: ignore[union-attr]
+        return f"model{f'.layers{layer}' if layer else ''}.{NAMES[name]}"
+
+    config, tensors = json.loads((source / "config.json").read_bytes()), gguf.GGUFReader(file).tensors
+    build, arguments = model_classes(config)
+    model = build(arguments.from_dict(config))
+    use_blocks(model, {path(each): each.tensor_type.name.lower() for each in tensors if each.data.dtype == np.uint8})
+    model.load_weights([(f"{path(each)}.weight", mx.array(each.data)) for each in tensors])
+    for layer in model.layers:
+        layer.self_attn.rope.traditional = True  # the converter reorders queries and keys
+    compute_in_float32(model)
+    mx.eval(model.parameters())
+    return model
+
+
+def our_logits(model: nn.Module, tokens: list[int]) -> Logits:
+    import mlx.core as mx
+    from mlx_lm.models.cache import make_prompt_cache
+
+    cache, size = make_prompt_cache(model), PREFILL_CHUNK_TOKENS
+    chunks = (mx.array([tokens[start : start + size]]) for start in range(0, len(tokens), size))
+    return np.concatenate([np.array(model(chunk, cache=cache)[0]) for chunk in chunks])
+
+
+def llama_logits(file: Path, tokens: list[int]) -> Logits:
+    from llama_cpp import Llama
+
+    threads = dict.fromkeys(("n_threads", "n_threads_batch"), thread_count())
+    model = Llama(str(file), n_ctx=len(tokens), logits_all=True, verbose=False, **threads)
+    model.eval(tokens)
+    return model.scores[: len(tokens)]
+
+
+def log_probabilities(logits: Logits) -> Logits:
+    shifted = logits - logits.max(axis=-1, keepdims=True)
+    return shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
+
+
+def errors(found: Logits, exact: Logits, tokens: list[int]) -> tuple[str, str]:
+    """The mean negative log-probability of each token after the first, and the mean divergence."""
+    loss = -found[np.arange(len(tokens) - 1), tokens[1:]].mean()
+    return f"{loss:.4f}", f"{(np.exp(exact) * (exact - found)).sum(axis=-1).mean():.4f}"
+
+
+def survives_failover(model: nn.Module, prompt: list[int]) -> bool:
+    whole = greedy(model, prompt, 2 * HALF_TOKENS)
+    return greedy(model, prompt + whole[:HALF_TOKENS], HALF_TOKENS) == whole[HALF_TOKENS:]
+
+
+def greedy(model: nn.Module, prompt: list[int], count: int) -> list[int]:
+    import mlx.core as mx
+    from mlx_lm.models.cache import make_prompt_cache
+
+    cache, found = make_prompt_cache(model), list[int]()
     for _ in range(count):
-        logits: Any = stage(mx.array([found[-1:] or prompt]), (), cache)
+        logits: Any = model(mx.array([found[-1:] or prompt]), cache=cache)
         found.append(logits[0, -1].argmax().item())
     return found
 

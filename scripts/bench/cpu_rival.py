@@ -1,0 +1,207 @@
+"""The MLX engine's CPU kernels against any `llama-bench`, such as that of ik_llama.cpp, and against this machine's limits.
+
+    python -m scripts.bench.cpu_rival [LLAMA_BENCH] [--shapes moe hybrid-moe] [--tokens 512 16000] [--rounds 3] [--threads 2]
+
+Both sides take the same Q4_K_M files with random weights, and alternate. Ours answers over HTTP, without speculative decoding.
+`llama-bench` gets its best flags for each column. Without a path, llama.cpp's is compiled. An idle machine is assumed.
+
+Engines skip different parts of a prompt's last layer, and a short model's head weighs too much. So each shape runs at two
+depths. Their difference is the time of a layer, and the rates are those of the whole model with that time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import gguf
+
+from meshinfer.base.ids import ModelId
+from meshinfer.base.units import GIB
+from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, compiler_options, targets
+from meshinfer.models.pull import pull
+from meshinfer.models.store import ModelStore
+from meshinfer_testing.real_agents import agent_group as agents
+from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group
+from meshinfer_testing.real_agents.machines import OneMachine
+from scripts.bench import assets
+from scripts.bench.cpu import DIRECTORY
+from scripts.bench.gguf_shapes import EXPERTS_PER_TOKEN, HYBRID_MOE, INTERVAL, SHAPES, Shape, write_gguf
+from scripts.bench.llama_engine import ANSWER_TOKENS, Rates, answer, predicted
+from scripts.bench.tables import header, note, row, spread
+
+
+class Family(NamedTuple):
+    """A whole model, and two depths that differ by whole periods of its layers."""
+
+    whole: Shape
+    depths: tuple[int, int]
+
+
+FAMILIES = {
+    "moe": Family(replace(SHAPES["moe"], title="Qwen3-30B-A3B", layers=48), (1, 3)),
+    "hybrid-moe": Family(HYBRID_MOE, (4, 8)),
+    "dense": Family(SHAPES["dense"], (2, 10)),
+}
+TRIAL_TOKENS, CACHE_TRIAL_TOKENS = 512, 4096
+"""The longest prompts with which flags are tried: most flags, and those that matter with the context."""
+TIE = 1.03
+"""A further flag must gain this much. Below it, noise would choose, and the two columns would need a run each."""
+
+
+@dataclass(frozen=True)
+class LlamaBench:
+    program: Path
+    threads: str
+    is_ik: bool
+
+    @classmethod
+    def at(cls, program: Path, threads: str) -> LlamaBench:
+        usage = subprocess.run([program, "--help"], capture_output=True, text=True, check=False).stdout
+        return cls(program, threads, "--run-time-repack" in usage)
+
+    def best_flags(self, file: Path, tokens: int) -> tuple[str, str]:
+        """For prefill and for decode. Flags are tried one after the other, each on top of those that have gained."""
+        of_weights = ("-rtr 1", "-muge 1", "-mqkv 1", "-thp 1") if self.is_ik else ("--repack 0",)
+        of_context = ("-ctk q8_0 -ctv q8_0", *(("-ub 2048",) if tokens > TRIAL_TOKENS else ("-fa 0",)))
+        best = ["", ""]
+        for flags, most_tokens in ((of_weights, TRIAL_TOKENS), (of_context, CACHE_TRIAL_TOKENS)):
+            tried: dict[str, Rates] = {}
+            for flag in flags:
+                for column, known in enumerate(best):
+                    for each in {known, more := f"{known} {flag}".strip()} - tried.keys():
+                        tried[each] = self.rates(file, min(tokens, most_tokens), each) or (0.0, 0.0)
+                        note(f"  {min(tokens, most_tokens)} tokens, `{each}`: {tried[each]}")
+                    best[column] = more if tried[more][column] > TIE * tried[known][column] else known
+        return best[0], best[1]
+
+    def rates(self, file: Path, tokens: int, flags: str) -> Rates | None:
+        """Decode runs behind the prompt. None: it refuses these flags for this model."""
+        count = ANSWER_TOKENS - 1
+        sizes = f"-p 0 -n 0 -gp {tokens},{count} -v" if self.is_ik else f"-p {tokens} -n 0"
+        if not (done := self._run(file, f"{sizes} {flags}")):
+            return None
+        if self.is_ik:  # it times only decode, but logs the prompt's time
+            (milliseconds,) = re.findall(r"prompt eval time = *([\d.]+) ms", done[1])
+            return 1000 * tokens / float(milliseconds), done[0]
+        decode = self._run(file, f"-p 0 -n {count} -d {tokens} {flags}")
+        return decode and (done[0], decode[0])
+
+    def _run(self, file: Path, options: str) -> tuple[float, str] | None:
+        command = [self.program, "-m", file, "-t", self.threads, "-r", "1", "-o", "json", *options.split()]
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        found = re.search(r'"avg_ts": ([\d.]+)', done.stdout)
+        return (float(found[1]), done.stderr) if found and not done.returncode else None
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("program", nargs="?", type=Path)
+    parser.add_argument("--shapes", nargs="+", default=["moe", "hybrid-moe"], choices=FAMILIES)
+    parser.add_argument("--tokens", nargs="+", type=int, default=[512, 16000])
+    parser.add_argument("--threads", default="2")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--flags", nargs=2, metavar=("PREFILL", "DECODE"), help="instead of trials, in quotes")
+    given = parser.parse_args()
+    os.environ["MESHINFER_THREADS"] = given.threads
+    rival = LlamaBench.at(given.program or assets.llama_cpp("llama-bench") / "llama-bench", given.threads)
+    for name in given.shapes:
+        for layers in FAMILIES[name].depths:
+            pull(str(file_of(name, layers)), ModelStore(assets.STORE), lambda _: None, model_of(name, layers))
+    machine = machine_limits(given.threads)
+    print("Limits: {:.1f} GB/s; {:.0f} and {:.0f} billion products/s in int8 and float32.\n".format(*(each / 1e9 for each in machine)))  # fmt: skip
+    header(f"{given.threads} threads", "", "prefill, tokens/s", "decode, tokens/s")
+    agents.CONCURRENCY, agents.CONTEXT_TOKENS = 1, max(given.tokens) + 256
+    with agent_group(OneMachine, assets.STORE, 0, 12 * GIB) as group:
+        group.options = ("--set", "standby=false", "--set", "speculative_decoding=false")
+        group.start("n0")
+        group.wait_for_probes()
+        for name in given.shapes:
+            for tokens in given.tokens:
+                rows = [*compare(group, rival, name, tokens, given), ("limit", *limits(name, tokens, machine))]
+                for index, cells in enumerate(rows):
+                    row("" if index else f"{FAMILIES[name].whole.title}, {tokens:,} tokens", *cells)
+
+
+def compare(
+    group: AgentGroup[OneMachine], rival: LlamaBench, name: str, tokens: int, given: argparse.Namespace
+) -> Iterator[tuple[str, ...]]:
+    family, nodes = FAMILIES[name], group.node_ids()
+    models, files = [model_of(name, each) for each in family.depths], [file_of(name, each) for each in family.depths]
+    group.free()
+    expected = predicted(group, models[1], "mlx", nodes[0], tokens)
+    flags = given.flags or rival.best_flags(files[1], tokens)
+    group.engines = ("mlx",)
+    for model in models:
+        group.add(nodes, model)
+        answer(group, model, 64, 4)
+
+    def of_rival(file: Path) -> Rates:
+        runs = {each: rival.rates(file, tokens, each) for each in {*flags}}
+        if not (prefill := runs[flags[0]]) or not (decode := runs[flags[1]]):
+            raise SystemExit(f"{rival.program} cannot run {file} with {flags}")
+        return prefill[0], decode[1]
+
+    theirs, ours = list[Rates](), list[Rates]()
+    for _ in range(given.rounds):
+        their_depths = [of_rival(each) for each in files]
+        our_depths = [answer(group, each, tokens, ANSWER_TOKENS) for each in models]
+        note(f"  at {family.depths} layers: {their_depths} against our {our_depths}; `plan` predicts {expected}")
+        theirs.append(of_whole(family, their_depths))
+        ours.append(of_whole(family, our_depths))
+    yield f"`llama-bench {' / '.join(dict.fromkeys(flags))}`", *map(spread, zip(*theirs, strict=True))
+    columns = zip(zip(*ours, strict=True), zip(*theirs, strict=True), strict=True)
+    yield "meshinfer", *(f"{spread(own)}, {median(own) / median(other):.2f} times" for own, other in columns)
+
+
+def of_whole(family: Family, rates: Sequence[Rates]) -> Rates:
+    """The rates of the whole model, from those at its two depths."""
+    (few, many), layers = family.depths, family.whole.layers
+    times = ((1 / shallow, 1 / deep) for shallow, deep in zip(*rates, strict=True))
+    prefill, decode = (1 / (shallow + (layers - few) * (deep - shallow) / (many - few)) for shallow, deep in times)
+    return prefill, decode
+
+
+def limits(name: str, tokens: int, machine: Sequence[float]) -> tuple[str, str]:
+    """Prefill as arithmetic allows it, with attention in float32, and decode as the memory does, with a KV cache of 16 bits."""
+    family, (bytes_per_second, narrow_rate, float_rate) = FAMILIES[name], machine
+    shape, rates = family.whole, list[Rates]()
+    for layers in family.depths:
+        weights = read_bytes = 0.0
+        for tensor in gguf.GGUFReader(file_of(name, layers)).tensors:
+            share = EXPERTS_PER_TOKEN / shape.experts if "_exps" in tensor.name else tensor.name != "token_embd.weight"
+            weights += tensor.n_elements * share * tensor.name.startswith("blk.")
+            read_bytes += tensor.n_bytes * share
+        context = (layers // INTERVAL if shape.value_heads else layers) * tokens * shape.head_width
+        prefill = weights / narrow_rate + context * shape.heads / float_rate
+        rates.append((1 / prefill, bytes_per_second / (read_bytes + 4 * context * shape.kv_heads)))
+    prefill, decode = of_whole(family, rates)
+    return f"{prefill:.1f}", f"{decode:.1f}"
+
+
+def machine_limits(threads: str) -> list[float]:
+    with tempfile.TemporaryDirectory() as scratch:
+        program, source = Path(scratch, "limits"), Path(__file__).with_name("machine_limits.cpp")
+        assets.run("g++", *FLAGS, *compiler_options(targets()[0].level), f"-I{HERE}", source, "-o", program)
+        return [float(each) for each in subprocess.check_output([program, threads]).split()]
+
+
+def model_of(name: str, layers: int) -> ModelId:
+    return ModelId(f"bench/{name}-{layers}")
+
+
+def file_of(name: str, layers: int) -> Path:
+    path = DIRECTORY / f"{name}-{layers}-layers.even.gguf"
+    return path if path.exists() else write_gguf(path, replace(FAMILIES[name].whole, layers=layers, routes_evenly=True))
+
+
+if __name__ == "__main__":
+    main()
