@@ -172,6 +172,7 @@ def _shape_of(module: nn.Module) -> tuple[int, ...]:
 def _matrix_of(module: nn.Module) -> mx.array:
     weight = module["weight"]
     if isinstance(module, BlockLayer):
+        assert not module.is_interleaved  # the result is a parameter, so it is evaluated before that, too
         return to_float32(module.mode, weight)
     if "scales" in module:
         packing = {name: getattr(module, name) for name in ("group_size", "bits", "mode")}

@@ -185,12 +185,12 @@ def load_seat(
         # Files first: macOS kills a command buffer that waits about 5 s, as for a slow disk.
         read_arrays(directory, sources.pop(0))
         read_arrays(directory, arrays)
+        if keeps_weights:
+            interleave_weights(model, arrays)
         wire_weights()
         loaded += size
         progress(loaded, total, following)
     read_arrays(directory, rope)
-    if keeps_weights:
-        interleave_weights(model, (array for arrays in by_layer for array in arrays))
     stage.kv_format = kv_format
     if not computes_float32:
         with without_reads(experts):

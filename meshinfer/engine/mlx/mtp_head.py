@@ -24,7 +24,6 @@ from mlx_lm.models.cache import trim_prompt_cache
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.engine.interface import SampleInput, needs_history
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
-from meshinfer.engine.mlx.cpu.weight_layout import interleave_weights
 from meshinfer.engine.mlx.loader import LoadedSeat, LoadObserver, parameters_of
 from meshinfer.engine.mlx.memory import wire_weights
 from meshinfer.engine.mlx.mtp_layers import MODEL_ERRORS, HeadLayers, ModelParts, embedding_tensors, open_head
@@ -235,8 +234,6 @@ def load_head(
         layers.tensors.clear()  # otherwise they would stay in memory beside the parameters that are made of them
         for array in arrays:
             mx.eval(array)
-        if platform.keeps_weights:
-            interleave_weights(layers.model, arrays)
         wire_weights()
         for length in () if platform.computes_float32 else (2, 1):  # a GPU compiles kernels in its first steps
             mx.eval(layers.dummy_step(length, seat.stage.structure.float_dtype)[0])

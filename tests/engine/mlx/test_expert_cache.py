@@ -19,6 +19,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx import describe, expert_cache, expert_reads, tensor_uses
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.expert_cache import ExpertCounts
+from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLayer
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.structure import layers_of
@@ -32,9 +33,11 @@ from meshinfer.models.renewal import renew_all, renew_parts
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
 from meshinfer.topology.arithmetic import Arithmetic
+from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
 from tests import slow_except
 from tests.engine.mlx import every_model, vlm_models
-from tests.engine.mlx.gguf.stored_kit import tiny_stored
+from tests.engine.mlx.cpu.test_narrow_prefill import in_bits
+from tests.engine.mlx.gguf.stored_kit import tiny_stored, with_config
 from tests.engine.mlx.gpu_path_kit import on_a_cpu, path
 from tests.engine.mlx.makers.checkpoints import recorded, write_checkpoint
 from tests.engine.mlx.test_adapters import pulled, write_base, write_peft
@@ -153,6 +156,17 @@ def test_the_fewest_slots_give_the_resident_logits(layout: str, tmp_path: Path) 
         > 0
     )
     assert stepper_of(seat).block_format == stepper_of(resident).block_format
+
+
+@pytest.mark.skipif(not PLATFORM.keeps_weights, reason="needs the CPU kernels")
+@pytest.mark.parametrize("bits", [0, 16])
+def test_slots_in_the_files_order_give_the_logits_of_interleaved_k_quants(bits: int, tmp_path: Path) -> None:
+    shape = replace(HYBRID_MOE, layers=4, hidden=256, inner=256, heads=2, experts=32, routes_evenly=True)
+    write_gguf(tmp_path / "model.gguf", shape)
+    resident, seat = load(with_config(tmp_path)), load(tmp_path, 8)
+    blocks = [each for each in resident.stage.model.modules() if isinstance(each, BlockLayer)]
+    assert [type(each) for each in blocks if not each.is_interleaved] == [BlockEmbedding]
+    assert_same(in_bits(bits, lambda: logits(seat)), in_bits(bits, lambda: logits(resident)))
 
 
 @on_a_cpu

@@ -15,7 +15,7 @@ struct Product {
 // The weights for which a prompt's inputs are rounded to 8 bits.
 enum class Narrow { none, k_quants, all };
 inline std::atomic<Narrow> narrow_prompts{Narrow::none};
-// A step with fewer rows is a batch of decoding sessions or a speculative step. Its inputs always keep 16 bits.
+// A step with fewer rows is a batch of decoding sessions or a speculative step. Its inputs keep 16 bits.
 constexpr int PROMPT_ROWS = 32;
 
 inline bool takes_narrow_prompts(const Weights& w) {

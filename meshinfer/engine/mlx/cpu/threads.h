@@ -46,6 +46,11 @@ class Threads {
   // Calls work(0) ... work(parts - 1), each once, in any order, some at the same time. It waits for parts that were
   // taken, not for threads: on a busy machine the caller does alone what no other thread comes to do.
   void run(int parts, const std::function<void(int)>& work) {
+    if (is_inside_) {  // a part of other work
+      for (int i = 0; i < parts; ++i) work(i);
+      return;
+    }
+    const Inside inside;
     std::unique_lock turn(busy_, std::try_to_lock);
     const auto began = Clock::now();
     if (turn && active_ < count() && began >= next_try_) {
@@ -81,6 +86,12 @@ class Threads {
   static constexpr auto BURST = std::chrono::milliseconds(8);
   static constexpr auto WATCH = std::chrono::microseconds(50);  // longer saves wake-ups and costs processor time
 
+  static inline thread_local bool is_inside_ = false;
+  struct Inside {
+    Inside() { is_inside_ = true; }
+    ~Inside() { is_inside_ = false; }
+  };
+
   void activate(int threads) { active_ = threads, active_.notify_all(); }
 
   // The number of parts and the next one stand in one word: a late thread cannot mix two pieces of work.
@@ -97,6 +108,7 @@ class Threads {
   }
 
   void serve(int me) {
+    const Inside inside;
     for (unsigned seen = round_.load();;) {
       for (int active; me >= (active = active_);) active_.wait(active);
       take();
