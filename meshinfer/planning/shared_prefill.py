@@ -126,10 +126,11 @@ def plan_prefill(query: PrefillQuery, *, may_load: bool = False) -> PrefillPlan 
 
 def possible_helpers(placement: Placement, topology: Topology, left_out: Collection[NodeId] = ()) -> list[NodeCard]:
     """The nodes that may help a placement, whatever their speed. A user's choice of nodes excludes all others."""
-    decoder = topology.by_id.get(placement.seats[0].node_id)
+    seat = placement.seats[0]
+    decoder = topology.by_id.get(seat.node_id)
     if decoder is None or len(placement.seats) > 1 or placement.is_fixed or placement.embedder:
         return []
-    if placement.stands_in_for or placement.seats[0].offload.expert_slots:  # a node with memory should get a seat
+    if placement.stands_in_for or seat.offload.expert_slots:  # a node with memory should get a seat
         return []
 
     def takes_part(node: NodeCard) -> bool:

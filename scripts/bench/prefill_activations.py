@@ -14,7 +14,10 @@ from __future__ import annotations
 import argparse
 import ctypes
 import json
+import multiprocessing
 import re
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import TYPE_CHECKING, Any
@@ -63,7 +66,7 @@ def main() -> None:
         source = Path(snapshot_download(MODELS[name], allow_patterns=["*.json", "*.txt", "model.safetensors"]))
         text = " ".join(topics["specialnames"].split())
         tokens = Tokenizer.from_file(str(source / "tokenizer.json")).encode(text).ids[: given.tokens]
-        file = quantised(source, name)
+        file = apart(quantised, source, name)
         model, exact = loaded(source, file), None
         prompts = [tokens[index * PROMPT_TOKENS :][:PROMPT_TOKENS] for index in range(given.prompts)]
         for setting, bits in SETTINGS.items():
@@ -73,7 +76,13 @@ def main() -> None:
             title, exact = (MODELS[name].partition("/")[2], found) if exact is None else ("", exact)
             row(title, f"`{setting}`", *errors(found, exact, tokens), same)
         assert exact is not None
-        row("", "llama.cpp", *errors(log_probabilities(llama_logits(file, tokens)), exact, tokens), "")
+        row("", "llama.cpp", *errors(log_probabilities(apart(llama_logits, file, tokens)), exact, tokens), "")
+
+
+def apart(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call it in a process of its own: llama.cpp crashes in one that has loaded MLX."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(function, *arguments).result()
 
 
 def quantised(source: Path, name: str) -> Path:
@@ -82,7 +91,9 @@ def quantised(source: Path, name: str) -> Path:
     if not (file := assets.ASSETS / f"{name}.Q4_K_M.gguf").exists():
         converter = assets.llama_cpp_source() / "vendor" / "llama.cpp" / "convert_hf_to_gguf.py"
         halves, part = file.with_suffix(".bf16"), file.with_suffix(".part")
-        run_with_torch(converter, source, "--outtype", "bf16", "--outfile", halves)
+        if not halves.exists():
+            run_with_torch(converter, source, "--outtype", "bf16", "--outfile", part)
+            part.rename(halves)
         options = llama_cpp.llama_model_quantize_default_params()
         options.ftype = llama_cpp.LLAMA_FTYPE_MOSTLY_Q4_K_M
         if llama_cpp.llama_model_quantize(bytes(halves), bytes(part), ctypes.pointer(options)):

@@ -26,7 +26,7 @@ from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.stored_pieces import read_stored_ranges
 from meshinfer.system.files import open_descriptor, read_into_at, status_of
 
-Target = tuple[ByteView, NDArray[np.uint8]]
+ReadTarget = tuple[ByteView, NDArray[np.uint8]]
 """Bytes of a file, and the memory for them."""
 
 _THREADS = 8
@@ -65,7 +65,7 @@ class ExpertFiles:
             if not (path.exists() and os.path.samestat(path.stat(), self._opened[name])):
                 raise self._unreadable(name, "it was replaced")
 
-    def start(self, experts: Iterable[Sequence[Target]]) -> list[Future[int]]:
+    def start(self, experts: Iterable[Sequence[ReadTarget]]) -> list[Future[int]]:
         """Begin to fill the targets of these experts. Call `finish` before their memory is used or freed."""
         return [self._pool.submit(self._read, targets) for expert in experts for targets in _by_read(expert)]
 
@@ -95,7 +95,7 @@ class ExpertFiles:
                     raise self._unreadable(name, "they were removed from it")
             self._listed = listed
 
-    def _read(self, targets: Sequence[Target]) -> int:
+    def _read(self, targets: Sequence[ReadTarget]) -> int:
         """One read. It goes straight into a single target that is stored in its own order."""
         (first, memory), begin = targets[0], min(view.offset for view, _ in targets)
         is_direct = len(targets) == len(first.runs) == 1
@@ -120,9 +120,9 @@ class ExpertFiles:
         )
 
 
-def _by_read(targets: Iterable[Target]) -> list[list[Target]]:
+def _by_read(targets: Iterable[ReadTarget]) -> list[list[ReadTarget]]:
     """Group an expert's targets so that no byte is read twice."""
-    reads: list[list[Target]] = []
+    reads: list[list[ReadTarget]] = []
     for target in sorted(chain.from_iterable(map(_dense, targets)), key=lambda each: (each[0].tensor, each[0].offset)):
         view = target[0]
         if reads and any(other.tensor == view.tensor and view.offset < other.end for other, _ in reads[-1]):
@@ -132,7 +132,7 @@ def _by_read(targets: Iterable[Target]) -> list[list[Target]]:
     return reads
 
 
-def _dense(target: Target) -> Iterator[Target]:
+def _dense(target: ReadTarget) -> Iterator[ReadTarget]:
     """Divide a target until its parts have no large gaps, as in a file that is grouped for tensor ranks."""
     view, memory = target
     if len(view.runs) == 1 or view.end - view.offset <= _LARGEST_GAP * view.size:

@@ -77,11 +77,13 @@ class PoolGrowth:
         chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
         constraints = Constraints.like(own[0].stands_in_for or own[0]) if own else Constraints()
-        kept, terms = self._this_node.pinned() - {model_id}, (card, fixed_on, kv_format, constraints)
+        kept = self._this_node.pinned() - {model_id}
+        terms = card, fixed_on, kv_format, constraints
         longest = await self._longest_beside(kept, *terms)
         if own and own[0].stands_in_for:
-            on_disk = card, fixed_on, own[0].kv_format, replace(constraints, disk_experts="now")
-            longest = max(longest, await self._longest_beside(kept, *on_disk, stands_in=True))
+            on_disk = replace(constraints, disk_experts="now")
+            there = await self._longest_beside(kept, card, fixed_on, own[0].kv_format, on_disk, stands_in=True)
+            longest = max(longest, there)
         longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
         return min(longest, context_limit(card)) or context_limit(card)
 

@@ -74,7 +74,10 @@ def resumer(path: Path) -> Callable[[], None]:
 @contextmanager
 def parts_of_step(choices: int) -> Generator[None]:
     """A context for products that each get some of a step's `choices` of experts. They round inputs as the whole step would."""
-    use = ctypes.CDLL(None).meshinfer_use_step_choices if has_function("meshinfer_use_step_choices") else lambda _: None
+    if not has_function("meshinfer_use_step_choices"):
+        yield
+        return
+    use = ctypes.CDLL(None).meshinfer_use_step_choices
     use(choices)
     try:
         yield
