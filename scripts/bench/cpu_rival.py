@@ -35,7 +35,7 @@ from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.cpu import DIRECTORY
 from scripts.bench.gguf_shapes import EXPERTS_PER_TOKEN, HYBRID_MOE, INTERVAL, SHAPES, Shape, write_gguf
-from scripts.bench.llama_engine import ANSWER_TOKENS, Rates, answer, predicted
+from scripts.bench.llama_engine import Rates, answer, predicted
 from scripts.bench.tables import header, note, row, spread
 
 
@@ -51,6 +51,8 @@ FAMILIES = {
     "hybrid-moe": Family(HYBRID_MOE, (4, 8)),
     "dense": Family(SHAPES["dense"], (2, 10)),
 }
+ANSWER_TOKENS = 128
+"""With fewer, the noise of a short model's decode can exceed the difference between the depths."""
 TRIAL_TOKENS, CACHE_TRIAL_TOKENS = 512, 4096
 """The longest prompts with which flags are tried: most flags, and those that matter with the context."""
 TIE = 1.03
@@ -140,9 +142,10 @@ def compare(
     expected = predicted(group, models[1], "mlx", nodes[0], tokens)
     flags = given.flags or rival.best_flags(files[1], tokens)
     group.engines = ("mlx",)
-    for model in models:
+    for model, file in zip(models, files, strict=True):
         group.add(nodes, model)
         answer(group, model, 64, 4)
+        rival.rates(file, 64, flags[0])
 
     def of_rival(file: Path) -> Rates:
         runs = {each: rival.rates(file, tokens, each) for each in {*flags}}
