@@ -102,7 +102,7 @@ def with_experts_on_disk(
 
 
 def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens: int, slots: range) -> Placement:
-    """Give the node's free memory to the experts of its seats. Those of llama.cpp come first: they may use a GPU."""
+    """Give the node's free memory to the experts of its seats. llama.cpp's seats come first: they may use a GPU."""
     own = [seat for seat in placement.seats if seat.node_id == node.node_id]
     plain = without_mtp(with_vision(card, wanted=placement.vision))
     pool = placement.context_tokens, placement.concurrency, placement.chunk_tokens or usual_tokens, placement.kv_format

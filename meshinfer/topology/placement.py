@@ -83,7 +83,7 @@ class Offload:
     disk_expert_layers: LayerIndex = 0
     """The experts of this many of the seat's first layers stay on the disk. llama.cpp maps them, and its CPU computes them."""
     expert_slots: Annotated[int, between(0, 65_536)] = 0
-    """With MLX and `disk_expert_layers`: the experts that each layer caches in memory; at least those of one token."""
+    """With MLX and `disk_expert_layers`: how many experts each layer caches. One token's experts must fit."""
 
     @property
     def gpu_layers(self) -> int:

@@ -6,7 +6,7 @@ Both sides take the same Q4_K_M files with random weights, and alternate. Ours a
 `llama-bench` gets its best flags for each column. Without a path, llama.cpp's is compiled. An idle machine is assumed.
 
 Engines skip different parts of a prompt's last layer, and a short model's head weighs too much. So each shape runs at two
-depths. Their difference is the time of a layer, and the rates are those of the whole model with that time.
+depths. Their difference gives the time of a layer, from which the whole model's rates are extrapolated.
 """
 
 from __future__ import annotations

@@ -192,7 +192,7 @@ class _Slots:
 
     @contextmanager
     def _reading(self, misses: list[int], busy: list[int], latest: Mapping[int, int]) -> Generator[list[int]]:
-        """Read the first `misses` during this context: as many as there are slots besides those of the `busy` experts."""
+        """Read `misses` during this context, until no slot is left. The `busy` experts keep their slots."""
         taken = set(self._slot_of[busy].tolist())
         oldest: list[int] = np.argsort(self._used_at)[: len(misses) + len(taken)].tolist()
         slots = [slot for slot in oldest if slot not in taken][: len(misses)]

@@ -6,7 +6,7 @@ built once more under `mx.export_function`, and the exported operations are appl
 
     file tensor ── Split, Slice, Transpose, View, Reshape, Concatenate … ──▶ parameter ── [expert] ──▶ ByteView
 
-Experts that are computed from their tensors, as those of FP8 and AWQ checkpoints, have no such place.
+FP8 and AWQ checkpoints have no such place: the loader computes their experts from several tensors.
 """
 
 from __future__ import annotations
