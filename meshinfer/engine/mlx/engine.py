@@ -38,8 +38,9 @@ log = logging.getLogger(__name__)
 _FREED_BUFFERS_BYTES = 256 * 1024**2
 """Freed buffers that MLX may keep for reuse: the temporaries of a prefill chunk, as the planner has counted them, but at most
 this much. More would exceed the memory that the seat was promised."""
-_FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2
-"""On a CPU, new buffers cost next to nothing. This is enough for decode steps."""
+_FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2, 64 * 1024**2
+"""The least and the most on a CPU; between them, 1/16 of the seat's weights. The least is enough for decode steps, but page
+faults would take an eighth of a large model's prefill."""
 _EMBEDDER_HEAP_BYTES = 32 * 1024**2
 """On a CPU, an embedder's arrays up to this size reuse the heap. MLX reuses only buffers of equal size, and each step has
 other sizes, so page faults would take a tenth of the time."""
@@ -103,8 +104,7 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.stepping import Stepper
         from meshinfer.pipeline.scheduler import max_step_tokens
 
-        most = _FREED_BUFFERS_BYTES_ON_CPU if platform.is_cpu else _FREED_BUFFERS_BYTES
-        bound_freed_buffers(min(load.prefill_bytes or load.memory_limit_bytes // 8 or most, most))
+        bound_freed_buffers(_freed_buffers_bytes(platform, load, 0))
         placement = load.placement
         seat = placement.seats[load.seat_index]
         loaded = load_seat(
@@ -128,6 +128,7 @@ class MlxEngine(Engine):
             model_name=placement.model_id,
         )
         self._weight_bytes = read_memory().active
+        bound_freed_buffers(_freed_buffers_bytes(platform, load, self._weight_bytes))
         if load.draft_path and not placement.mtp:
             stepper.draft = _load_draft(platform, load, loaded, progress)
             if stepper.draft is None:
@@ -208,6 +209,14 @@ def _after(loaded: LoadedSeat, progress: LoadObserver) -> LoadObserver:
     """An observer for what is loaded after the seat's layers."""
     done = loaded.weight_bytes
     return lambda own, total, following: progress(done + own, done + total, following)
+
+
+def _freed_buffers_bytes(platform: Platform, load: LoadSeat, weight_bytes: int) -> int:
+    most = _FREED_BUFFERS_BYTES
+    if platform.is_cpu:
+        least, most = _FREED_BUFFERS_BYTES_ON_CPU
+        most = max(least, min(weight_bytes // 16, most))
+    return min(load.prefill_bytes or load.memory_limit_bytes // 8 or most, most)
 
 
 def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress: LoadObserver) -> DraftModel | None:
