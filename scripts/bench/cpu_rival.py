@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -35,7 +34,8 @@ from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.cpu import DIRECTORY
 from scripts.bench.gguf_shapes import EXPERTS_PER_TOKEN, HYBRID_MOE, INTERVAL, SHAPES, Shape, write_gguf
-from scripts.bench.llama_engine import Rates, answer, predicted
+from scripts.bench.llama_bench import LlamaBench, Rates, shown
+from scripts.bench.llama_engine import answer, predicted
 from scripts.bench.tables import header, note, row, spread
 
 
@@ -53,55 +53,6 @@ FAMILIES = {
 }
 ANSWER_TOKENS = 128
 """With fewer, the noise of a short model's decode can exceed the difference between the depths."""
-TRIAL_TOKENS, CACHE_TRIAL_TOKENS = 512, 4096
-"""The longest prompts with which flags are tried: most flags, and those that matter with the context."""
-TIE = 1.03
-"""A further flag must gain this much. Below it, noise would choose, and the two columns would need a run each."""
-
-
-@dataclass(frozen=True)
-class LlamaBench:
-    program: Path
-    threads: str
-    is_ik: bool
-
-    @classmethod
-    def at(cls, program: Path, threads: str) -> LlamaBench:
-        usage = subprocess.run([program, "--help"], capture_output=True, text=True, check=False).stdout
-        return cls(program, threads, "--run-time-repack" in usage)
-
-    def best_flags(self, file: Path, tokens: int) -> tuple[str, str]:
-        """For prefill and for decode. Flags are tried one after the other, each on top of those that have gained."""
-        of_weights = ("-rtr 1", "-muge 1", "-mqkv 1", "-thp 1") if self.is_ik else ("--repack 0",)
-        of_context = ("-ctk q8_0 -ctv q8_0", *(("-ub 2048",) if tokens > TRIAL_TOKENS else ("-fa 0",)))
-        best = ["", ""]
-        for flags, most_tokens in ((of_weights, TRIAL_TOKENS), (of_context, CACHE_TRIAL_TOKENS)):
-            tried: dict[str, Rates] = {}
-            for flag in flags:
-                for column, known in enumerate(best):
-                    for each in {known, more := f"{known} {flag}".strip()} - tried.keys():
-                        tried[each] = self.rates(file, min(tokens, most_tokens), each) or (0.0, 0.0)
-                        note(f"  {min(tokens, most_tokens)} tokens, `{each}`: {tried[each]}")
-                    best[column] = more if tried[more][column] > TIE * tried[known][column] else known
-        return best[0], best[1]
-
-    def rates(self, file: Path, tokens: int, flags: str) -> Rates | None:
-        """Decode runs behind the prompt. None: it refuses these flags for this model."""
-        count = ANSWER_TOKENS - 1
-        sizes = f"-p 0 -n 0 -gp {tokens},{count} -v" if self.is_ik else f"-p {tokens} -n 0"
-        if not (done := self._run(file, f"{sizes} {flags}")):
-            return None
-        if self.is_ik:  # it times only decode, but logs the prompt's time
-            (milliseconds,) = re.findall(r"prompt eval time = *([\d.]+) ms", done[1])
-            return 1000 * tokens / float(milliseconds), done[0]
-        decode = self._run(file, f"-p 0 -n {count} -d {tokens} {flags}")
-        return decode and (done[0], decode[0])
-
-    def _run(self, file: Path, options: str) -> tuple[float, str] | None:
-        command = [self.program, "-m", file, "-t", self.threads, "-r", "1", "-o", "json", *options.split()]
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-        found = re.search(r'"avg_ts": ([\d.]+)', done.stdout)
-        return (float(found[1]), done.stderr) if found and not done.returncode else None
 
 
 def main() -> None:
@@ -114,7 +65,8 @@ def main() -> None:
     parser.add_argument("--flags", nargs=2, metavar=("PREFILL", "DECODE"), help="instead of trials, in quotes")
     given = parser.parse_args()
     os.environ["MESHINFER_THREADS"] = given.threads
-    rival = LlamaBench.at(given.program or assets.llama_cpp("llama-bench") / "llama-bench", given.threads)
+    program = given.program or assets.llama_cpp("llama-bench") / "llama-bench"
+    rival = LlamaBench.at(program, ("-t", given.threads), ANSWER_TOKENS)
     for name in given.shapes:
         for layers in FAMILIES[name].depths:
             pull(str(file_of(name, layers)), ModelStore(assets.STORE), lambda _: None, model_of(name, layers))
@@ -145,22 +97,16 @@ def compare(
     for model, file in zip(models, files, strict=True):
         group.add(nodes, model)
         answer(group, model, 64, 4)
-        rival.rates(file, 64, flags[0])
-
-    def of_rival(file: Path) -> Rates:
-        runs = {each: rival.rates(file, tokens, each) for each in {*flags}}
-        if not (prefill := runs[flags[0]]) or not (decode := runs[flags[1]]):
-            raise SystemExit(f"{rival.program} cannot run {file} with {flags}")
-        return prefill[0], decode[1]
+        rival.rates(file, 64, flags)
 
     theirs, ours = list[Rates](), list[Rates]()
     for _ in range(given.rounds):
-        their_depths = [of_rival(each) for each in files]
+        their_depths = [rival.rates(each, tokens, flags) for each in files]
         our_depths = [answer(group, each, tokens, ANSWER_TOKENS) for each in models]
         note(f"  at {family.depths} layers: {their_depths} against our {our_depths}; `plan` predicts {expected}")
         theirs.append(of_whole(family, their_depths))
         ours.append(of_whole(family, our_depths))
-    yield f"`llama-bench {' / '.join(dict.fromkeys(flags))}`", *map(spread, zip(*theirs, strict=True))
+    yield shown(flags), *map(spread, zip(*theirs, strict=True))
     columns = zip(zip(*ours, strict=True), zip(*theirs, strict=True), strict=True)
     yield "meshinfer", *(f"{spread(own)}, {median(own) / median(other):.2f} times" for own, other in columns)
 

@@ -57,13 +57,6 @@ def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
     return path if path.exists() else write_gguf(path, SHAPES[name], kind)
 
 
-def narrow_gguf(name: str) -> Path:
-    """A model with the KV cache and the states of one of `SHAPES`, and a fraction of its work."""
-    shape, path = SHAPES[name], DIRECTORY / f"{name}-{SHAPES[name].layers}-layers.narrow.gguf"
-    narrow = replace(shape, hidden=256, inner=256, heads=shape.kv_heads, experts=min(shape.experts, EXPERTS_PER_TOKEN))
-    return path if path.exists() else write_gguf(path, narrow)
-
-
 def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     writer = gguf.GGUFWriter(str(path.with_suffix(".part")), shape.architecture)

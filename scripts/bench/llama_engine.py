@@ -5,7 +5,7 @@
 All take the same GGUF file, with random Q4_K_M weights, and have the same number of threads in each process. They alternate
 in each round. `llama-bench` neither samples nor makes text; our time to the first token includes both. An idle machine is assumed.
 
-`llama-bench` gets its best setting of flash attention and repacking, separately for prefill and decode.
+`llama-bench` gets its best flags, separately for prefill and decode.
 For the MLX engine, see `cpu_rival`.
 """
 
@@ -15,10 +15,8 @@ import argparse
 import contextlib
 import json
 import os
-import subprocess
 import time
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
@@ -29,16 +27,13 @@ from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
-from scripts.bench.gguf_shapes import SHAPES, narrow_gguf, shaped_gguf
+from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
+from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.rivals import rpc_servers
 from scripts.bench.tables import header, row, spread
 
 ANSWER_TOKENS, STAGES = 48, 3
 PATIENCE_SECONDS = 600.0
-TRIAL_TOKENS = 128
-"""The prefill chunk by which `llama-bench`'s settings are compared."""
-Rates = tuple[float, float]
-"""Tokens per second of prefill and decode."""
 
 
 class Side(NamedTuple):
@@ -47,11 +42,12 @@ class Side(NamedTuple):
     title: str
     nodes: int
     rival: str
+    """What follows `llama-bench` in its row."""
 
 
 SIDES = {
-    "llama": Side("meshinfer, llama.cpp engine", 1, "`llama-bench`"),
-    "split": Side("meshinfer, llama.cpp engine, three nodes", STAGES, "three RPC servers"),
+    "llama": Side("meshinfer, llama.cpp engine", 1, ""),
+    "split": Side("meshinfer, llama.cpp engine, three nodes", STAGES, ", three RPC servers"),
 }
 
 
@@ -92,16 +88,16 @@ def compare(group: AgentGroup[OneMachine], shape: str, side: Side, given: argpar
     group.engines = ("llama",)
     group.add(nodes, model)
     answer(group, model, 8, 4)
-    programs, settings = assets.llama_cpp(), ""
+    programs, file = assets.llama_cpp(), shaped_gguf(shape)
     with rpc_servers(programs, len(nodes), given.threads) if len(nodes) > 1 else contextlib.nullcontext([]) as servers:
+        rival = LlamaBench.at(programs / "llama-bench", ("-t", given.threads, *servers), ANSWER_TOKENS)
+        flags = rival.best_flags(file, given.tokens)
         for _ in range(given.rounds):
-            command = [str(programs / "llama-bench"), "-t", given.threads, *servers]
-            rates, settings = llama_bench(command, shape, given.tokens)
-            theirs.append(rates)
+            theirs.append(rival.rates(file, given.tokens, flags))
             ours.append(answer(group, model, given.tokens, ANSWER_TOKENS))
     prefill, decode = map(spread, zip(*ours, strict=True))
-    rival = f"{side.rival}, {settings}", *map(spread, zip(*theirs, strict=True)), ""
-    return [rival, (side.title, prefill, decode, expected)]
+    of_rival = shown(flags) + side.rival, *map(spread, zip(*theirs, strict=True)), ""
+    return [of_rival, (side.title, prefill, decode, expected)]
 
 
 def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_id: NodeId, tokens: int) -> str:
@@ -120,34 +116,6 @@ def predicted(group: AgentGroup[OneMachine], model: ModelId, engine: str, node_i
     plans = get(group.agents["n0"], "/instance/previews", model_id=model, engine=engine, nodes=node_id, **sizes)
     times = plans["previews"][0]["prediction"]
     return f"{tokens / times['ttft_seconds']:.0f} / {times['tokens_per_second_alone']:.0f}"
-
-
-def llama_bench(command: Sequence[str], shape: str, tokens: int) -> tuple[Rates, str]:
-    """The best rates, and their settings. Decode runs behind a prompt of the same length as ours.
-
-    Only the best setting prefills the whole prompt. For the trials, a narrow model computes the KV cache, which `llama-bench`
-    restores for the next model of the same command.
-    """
-    file = str(shaped_gguf(shape))
-
-    def run(models: str, options: str) -> list[dict[str, Any]]:
-        arguments = [*command, "-m", models, "-r", "1", "-o", "json", *options.split()]
-        tests = json.loads(subprocess.run(arguments, capture_output=True, check=True).stdout)
-        return [test for test in tests if test["model_filename"] == file]
-
-    trials = f"--repack 0,1 -p {TRIAL_TOKENS} -n {ANSWER_TOKENS - 1} -d 0,{tokens}"
-    chunk_seconds, decodes = dict[str, float](), dict[str, float]()
-    for flash in (0, 1):
-        for test in run(f"{narrow_gguf(shape)},{file}", f"-fa {flash} {trials}"):
-            setting = f"-fa {flash} --repack {test['repack']:d}"
-            if test["n_prompt"]:  # the time grows linearly with the depth, so the two ends stand for the whole prompt
-                chunk_seconds[setting] = chunk_seconds.get(setting, 0) + TRIAL_TOKENS / test["avg_ts"]
-            elif test["n_depth"]:
-                decodes[setting] = test["avg_ts"]
-    for_prefill, for_decode = min(chunk_seconds, key=chunk_seconds.__getitem__), max(decodes, key=decodes.__getitem__)
-    warm_up = "--no-warmup" if tokens > 1024 else ""  # it would run the whole prompt twice
-    (whole,) = run(file, f"{for_prefill} -p {tokens} -n 0 {warm_up}")
-    return (whole["avg_ts"], decodes[for_decode]), f"`{for_prefill}` / `{for_decode}`"
 
 
 def answer(group: AgentGroup[OneMachine], model: ModelId, prompt_tokens: int, output_tokens: int) -> Rates:
