@@ -561,6 +561,7 @@ RENAMED = {
     "planning.holders:Holders": "planning.stage_hosts:StageHosts",
     "planning.holders:best_ring": "planning.stage_hosts:rank_order",
     "planning.hops:cycle_hops": "retired.planning:cycle_hops",
+    "serving.placement.losses:losses_after": "retired.planning:losses_after",
     "serving.placement.next_placements:without": "retired.planning:without",
     "planning.cost:tokens_per_second": "retired.planning:tokens_per_second",
     "planning.hops:hop_nanoseconds": "planning.pipelines:hop_nanoseconds",

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
-from meshinfer.planning.plan import Plan, Refusal
+from meshinfer.planning.plan import NodeLoss, Plan, Preview, Refusal
+from meshinfer.serving.placement.losses import with_losses
+from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.speed import LinkSpeed
@@ -45,3 +47,8 @@ def tokens_per_second(
 
 def without(nodes: frozenset[NodeId], topology: Topology) -> Topology:
     return topology.without(nodes)
+
+
+async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
+    """The nodes of the chosen plan without which its model could not be placed again."""
+    return (await with_losses(this_node, preview)).losses

@@ -10,7 +10,7 @@ from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.planning.failovers import failovers
 from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import MeshLosses, NodeLoss, Preview
+from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
@@ -70,8 +70,3 @@ async def with_losses(this_node: ThisNode, preview: Preview) -> Preview:
         return replace(preview, losses=found, disk_failovers=tuple(each for each in pauses if each.from_disk))
 
     return await this_node.in_thread(compute)
-
-
-async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
-    """The nodes of the chosen plan without which its model could not be placed again."""
-    return (await with_losses(this_node, preview)).losses
