@@ -142,7 +142,7 @@ def test_a_library_that_crashes_gives_way_to_the_next_level(kernels: Path, compi
     )
     told: list[str] = []
     assert build_library(told.append) == others[0].path
-    assert [line.split()[4].strip(",") for line in told] == [best.level, others[0].level]
+    assert [line.split()[4].strip(",") for line in told if "once" in line] == [best.level, others[0].level]
     assert libraries(kernels) == [others[0].path] == [built_library()]
 
 

@@ -31,28 +31,12 @@ extern "C" void cblas_sgemm(int order, int transpose_a, int transpose_b, int m, 
   if (m == 0 || n == 0) return;
   std::vector<float> space, product((size_t)m * n), units;
   const auto x = rows_of(a, a_stride, transpose_a != NO_TRANSPOSE, m, k, space);
-  auto& threads = Threads::shared();
-  const int panels = (n + N - 1) / N, parts = (int64_t)m * n * k < 1'000'000 ? 1 : panels;
-  const auto in_parts = [&](const std::function<void(int)>& panel) {
-    threads.run(parts, [&](int part) {
-      for (int i = part; i < panels; i += parts) panel(i);
-    });
-  };
   if (k > 0 && transpose_b != NO_TRANSPOSE) {
     const Weights w{n, k, 0, 0, Format::f32, (const char*)b, nullptr, nullptr, (int64_t)b_stride * 4};
-    if (m <= FewInputs::MOST) {
-      FewInputs in;
-      in.prepare(w, x.data(), m);
-      in_parts([&](int i) { in.multiply(w, i * N, std::min(n, (i + 1) * N), product.data(), n); });
-    } else {
-      ManyInputs in;
-      in.each_part(w, x.data(), m, false, [&] {
-        in_parts([&](int i) { in.multiply(w, i, product.data() + i * N, n); });
-      });
-    }
+    multiply_rows(w, x, product.data());
   } else if (k > 0) {
     pack_units(x.data(), m, 0, k, units);
-    in_parts([&](int i) {
+    const auto multiply_panel = [&](int i) {
       const int columns = std::min(N, n - i * N);
       std::vector<float> copy;
       for (int from = 0; from < k; from += DEPTH) {
@@ -67,6 +51,10 @@ extern "C" void cblas_sgemm(int order, int transpose_a, int transpose_b, int m, 
         multiply_tiles(units.data() + (int64_t)from * UNIT, (int64_t)k * UNIT, panel, stride, depth, product.data() + i * N, n, m,
                        columns, from > 0);
       }
+    };
+    const int panels = (n + N - 1) / N, parts = (int64_t)m * n * k < 1'000'000 ? 1 : panels;
+    Threads::shared().run(parts, [&](int part) {
+      for (int i = part; i < panels; i += parts) multiply_panel(i);
     });
   }
   for (int i = 0; i < m; ++i)

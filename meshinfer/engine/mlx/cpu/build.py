@@ -17,7 +17,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
@@ -34,12 +34,14 @@ from meshinfer.system.processes import module_command, run_tool
 
 HERE = Path(__file__).parent
 UNITS = (
-    "products", "fast", "kv_format", "recurrent", "activations", "large_arrays", "capture", "fallbacks", "blas", "tasks",
+    "products", "k_products", "fast", "kv_format", "recurrent", "activations", "large_arrays", "capture", "fallbacks", "blas",
+    "tasks",
 )  # fmt: skip
+"""The longest to compile come first."""
 FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
 """With -O2 the kernels take twice as long."""
 COMPILE_SECONDS = 600.0
-"""One file takes 5 to 25 s of processor time. A compiler that hangs is ended after this."""
+"""One file takes 2 to 40 s of processor time. A compiler that hangs is ended after this."""
 
 MLX_DIRECTORY = b"/directory-of-libmlx.so".ljust(1024, b"_")
 """Where a newly linked library looks for MLX. Each machine writes its own directory over it, which may not be longer."""
@@ -176,9 +178,9 @@ def _build_first_that_works(possible: list[Target], tell: Callable[[str], None])
                 tell(f"checking CPU kernels for {target.level}, once")
                 shutil.copyfile(compiled, output)
             elif compiler:
-                tell(f"building CPU kernels for {target.level}, once")
+                tell(f"building CPU kernels for {target.level}, once; it takes about a minute")
                 try:
-                    compile_library(compiler, target, output)
+                    compile_library(compiler, target, output, tell)
                 except CannotBuild:
                     if target.level not in EXTENSION_OPTIONS:
                         raise
@@ -197,7 +199,7 @@ def _build_first_that_works(possible: list[Target], tell: Callable[[str], None])
     raise CannotBuild("there is no C++ compiler to build the CPU kernels; install g++ and start again")
 
 
-def compile_library(compiler: str, target: Target, output: Path) -> None:
+def compile_library(compiler: str, target: Target, output: Path, tell: Callable[[str], None] = lambda _: None) -> None:
     """Compile the library for any machine of the target's level; it has `MLX_DIRECTORY` instead of a real one.
 
     Raises:
@@ -229,7 +231,14 @@ def compile_library(compiler: str, target: Target, output: Path) -> None:
         return to
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        objects = list(pool.map(compile_unit, UNITS))
+        units = [pool.submit(compile_unit, unit) for unit in UNITS]
+        try:
+            for count, done in enumerate(as_completed(units), 1):
+                done.result()
+                tell(f"building CPU kernels: {count} of {len(units)} files")
+        finally:
+            pool.shutdown(cancel_futures=True)
+    objects = [each.result() for each in units]
     search = ("-lmlx", f"-L{target.mlx}/lib", f"-Wl,-rpath,{MLX_DIRECTORY.decode()}")
     run("-shared", "-pthread", "-o", str(output), *objects, *search)
 

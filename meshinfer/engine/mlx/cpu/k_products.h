@@ -31,21 +31,7 @@ class InputsOfKQuants {
 
   // out[m * stride + r] for up to PANEL_ROWS rows of weights from `row` on.
   void multiply(const Weights& w, int row, float* out, int64_t stride) const {
-    with_k_type(w.blocks, [&]<class Type>(Type*) {
-      const int rows = std::min(PANEL_ROWS, w.rows - row);
-      const int64_t size = PANEL_ROWS * w.pitch;
-      const char* panel = w.values + row * w.pitch;
-      const char* ahead = panel + (count_ <= MOST_DIRECT ? AHEAD_BYTES : size);
-      if (!w.is_interleaved || rows < PANEL_ROWS) {
-        char* const copy = scratch<char>(size);
-        interleave<Type>(panel, w.pitch, rows, copy);
-        ahead = panel + size, panel = copy;
-      }
-      if (count_ <= MOST_DIRECT) return run<Direct<Type>, MOST_DIRECT * 2>(panel, ahead, rows, out, stride);
-      auto* const unpacked = scratch<UnpackedBlock<Type>>(blocks_);
-      for (int k = 0; k < blocks_; ++k) unpacked[k].set(panel + k * Type::BYTES * PANEL_ROWS);
-      run<Unpacked<Type>, MOST_PLANES>((const char*)unpacked, ahead, rows, out, stride);
-    });
+    with_k_type(w.blocks, [&]<class Type>(Type*) { multiply_as<Type>(w, row, out, stride); });
   }
 
  private:
@@ -61,6 +47,9 @@ class InputsOfKQuants {
     float sums_of_32[K_COLUMNS / 32], sums_of_16[K_COLUMNS / 16];  // in an input's first plane, for both
     int32_t starts[K_COLUMNS / 16];                                // sums of `add_fours` with weights of -K_ZERO
   };
+
+  template <class Type>
+  void multiply_as(const Weights& w, int row, float* out, int64_t stride) const;
 
   // Tiles are equally full: a last one with few inputs would read the panel for little.
   int first_input(int tile) const { return (int)((int64_t)count_ * tile / tiles_); }
@@ -250,5 +239,30 @@ class InputsOfKQuants {
   int count_ = 0, blocks_ = 0, planes_ = 0, tiles_ = 0;
   std::vector<Plane> rounded_;
 };
+
+template <class Type>
+void InputsOfKQuants::multiply_as(const Weights& w, int row, float* out, int64_t stride) const {
+  const int rows = std::min(PANEL_ROWS, w.rows - row);
+  const int64_t size = PANEL_ROWS * w.pitch;
+  const char* panel = w.values + row * w.pitch;
+  const char* ahead = panel + (count_ <= MOST_DIRECT ? AHEAD_BYTES : size);
+  if (!w.is_interleaved || rows < PANEL_ROWS) {
+    char* const copy = scratch<char>(size);
+    interleave<Type>(panel, w.pitch, rows, copy);
+    ahead = panel + size, panel = copy;
+  }
+  if (count_ <= MOST_DIRECT) return run<Direct<Type>, MOST_DIRECT * 2>(panel, ahead, rows, out, stride);
+  auto* const unpacked = scratch<UnpackedBlock<Type>>(blocks_);
+  for (int k = 0; k < blocks_; ++k) unpacked[k].set(panel + k * Type::BYTES * PANEL_ROWS);
+  run<Unpacked<Type>, MOST_PLANES>((const char*)unpacked, ahead, rows, out, stride);
+}
+
+// These take half a minute to compile, so the library has them in a file of their own, `k_products.cpp`.
+#define K_PRODUCTS(prefix)                                                                            \
+  prefix void InputsOfKQuants::multiply_as<Q2K>(const Weights&, int, float*, int64_t) const;          \
+  prefix void InputsOfKQuants::multiply_as<Q3K>(const Weights&, int, float*, int64_t) const;          \
+  prefix void InputsOfKQuants::multiply_as<Q4OrQ5K<4>>(const Weights&, int, float*, int64_t) const;   \
+  prefix void InputsOfKQuants::multiply_as<Q4OrQ5K<5>>(const Weights&, int, float*, int64_t) const;   \
+  prefix void InputsOfKQuants::multiply_as<Q6K>(const Weights&, int, float*, int64_t) const
 
 }  // namespace kernels

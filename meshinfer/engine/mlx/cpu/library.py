@@ -35,7 +35,7 @@ def use_kernels(*, build: bool = False) -> KernelStatus:
     """Load the library; call it before the first import of `mlx.core`.
 
     Args:
-        build: compile it if there is none for this processor. Takes half a minute.
+        build: compile it if there is none for this processor. Takes about a minute.
     """
     if has_unified_memory():
         return KernelStatus(f"MLX's own operations: {system_name()} has fast ones")

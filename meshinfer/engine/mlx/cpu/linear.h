@@ -427,6 +427,9 @@ class ManyInputs {
   InputsOfKQuants of_k_quants_;
 };
 
+// All rows of `w` times `x`, on all threads. It is in `products.cpp`: each file that has these kernels compiles for half a minute.
+void multiply_rows(const Weights& w, const std::vector<const float*>& x, float* out);
+
 // ---- weights that are not transposed -----------------------------------------------------------------------------
 
 // out[m * w.columns + n] = sum over k of x[m][k] * w[k][n], for columns [first, end): the share of one thread. `first` is a

@@ -7,6 +7,10 @@
 #include "large_arrays.h"
 #include "operation.h"
 
+namespace kernels {
+K_PRODUCTS(extern template);
+}
+
 namespace {
 
 using namespace kernels;
@@ -307,6 +311,8 @@ std::optional<array> product(const array& x, const std::optional<Matrix>& matrix
 }
 
 }  // namespace
+
+void kernels::multiply_rows(const Weights& w, const std::vector<const float*>& x, float* out) { multiply({{w, out}}, x); }
 
 namespace mlx::core {
 
