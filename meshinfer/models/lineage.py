@@ -17,6 +17,7 @@ from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.ollama_names import in_first_tree
 from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.system.file_names import is_absolute
+from meshinfer.system.files import cache_directory, read_file, write_atomically
 
 PUBLIC = "public"
 """The lineage of a model whose id is its name on the hub or in the catalogue."""
@@ -55,4 +56,17 @@ def _machine() -> bytes:
     inode = 0
     with suppress(OSError, RuntimeError):
         inode = Path.home().stat().st_ino
-    return os.fsencode(f"{socket.gethostname()} {inode}")
+    return os.fsencode(f"{_first_host_name()} {inode}")
+
+
+def _first_host_name() -> str:
+    """A Mac's host name changes with the network, so the first one is stored."""
+    path = cache_directory() / "host-name"
+    with suppress(OSError):
+        if stored := read_file(path):
+            return os.fsdecode(stored)
+    name = socket.gethostname()
+    with suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, os.fsencode(name))
+    return name

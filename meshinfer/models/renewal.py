@@ -132,6 +132,7 @@ def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = d
     renewed: list[ModelId] = []
     for model in store.held():
         try:
+            store.store_lineage(model.model_id, watch)
             if correct(store, model.model_id, watch):
                 renewed.append(model.model_id)
             manifest = store.manifest(model.model_id)

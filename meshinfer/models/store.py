@@ -282,8 +282,8 @@ class ModelStore:
         """
         held, watch = self.manifest(model_id), watch or ProgressObserver()
         if held and (held.provenance.reason or held.provenance.follows or self._files(model_id).borrowed()):
+            self.copy_borrowed(model_id, watch)
             with self.making(model_id, watch):
-                self._files(model_id).copy_borrowed(watch)
                 held = self._require(model_id)
                 self._rewrite(replace(held, provenance=replace(held.provenance, reason="", follows=None)))
 
@@ -303,6 +303,13 @@ class ModelStore:
                     raise Refused(f"{new_id} is here already", do=f"`meshinfer rm {new_id}`")
                 move(self._place(model_id), self._place(new_id))
                 self._rewrite(self._require(new_id))
+
+    def store_lineage(self, model_id: ModelId, watch: ProgressObserver) -> None:
+        """Write the lineage into the manifest of an earlier release, so that it no longer depends on this machine."""
+        path = self._place(model_id) / MANIFEST
+        if self._require(model_id).info.lineage and not decode_manifest(read_file(path), str(path.parent)).info.lineage:
+            with self.making(model_id, watch):
+                self._rewrite(self._require(model_id))
 
     def renamed(self, model_id: ModelId) -> Manifest | None:
         """The stored model that has lost this id to a namesake."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,8 +10,10 @@ import pytest
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
+from meshinfer.models import lineage
 from meshinfer.models.formats.config import read_json, write_json
-from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.filenames import CONFIG, MANIFEST
+from meshinfer.models.manifest import decode_manifest, encode_manifest
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all
@@ -79,3 +82,21 @@ def test_an_update_can_be_stopped(store: ModelStore) -> None:
     with pytest.raises(Stopped):
         renew_all(store, ProgressObserver(should_stop=lambda: True), describe_whole)
     assert card_of(store, OLD).weight_kind == ""
+
+
+def test_a_lineage_outlasts_a_new_host_name(store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lineages(host_name: str, cache: str) -> list[str]:
+        """As a new process finds them."""
+        monkeypatch.setattr(socket, "gethostname", lambda: host_name)
+        monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / cache))
+        return [each.info.lineage for each in ModelStore(store.root).manifests()]
+
+    monkeypatch.setattr(lineage, "_machine", lineage._machine.__wrapped__)
+    for path in store.root.glob(f"*/{MANIFEST}"):  # as before 0.4.0
+        manifest = decode_manifest(path.read_bytes(), "")
+        path.write_bytes(encode_manifest(replace(manifest, info=replace(manifest.info, lineage=""))))
+    first = lineages("home", "cache")
+    assert lineages("office", "cache") == first != lineages("office", "cleared")
+    lineages("home", "cache")
+    renew_all(ModelStore(store.root), ProgressObserver(), describe_whole)
+    assert lineages("office", "cleared") == first
