@@ -626,6 +626,10 @@ class Drafter(Protocol):
 class MtpHead(Protocol):
     """A model's multi-token prediction head. It drafts from the last stage's final hidden states, for one session at a time."""
 
+    def forget(self) -> None:
+        """Drop its hidden states and its KV cache, after an error."""
+        ...
+
     def follow(self, tokens: Sequence[int]) -> None:
         """Take the hidden states of the step that has just run with `feeds_head`. Its tokens are the last of `tokens`."""
         ...

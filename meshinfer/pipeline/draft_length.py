@@ -32,10 +32,15 @@ _TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
 
 
 class DraftLength:
-    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session."""
+    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session.
 
-    def __init__(self) -> None:
-        self._times = StepTimes()
+    `times`: those of the pipeline, if the caller observes its steps. Without them, `step_took` does.
+    """
+
+    def __init__(self, times: StepTimes | None = None) -> None:
+        self._times, self._observes = times or StepTimes(), times is None
+        self._paused_after: int | None = None
+        """`StepTimes.speculative_steps` when a pause began, until drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
         """Seconds in which the model drafts a token. The 0 outvotes the first draft, which may compile kernels."""
         self._next_pause, self._pause_left = FIRST_PAUSE_TOKENS, 0
@@ -65,7 +70,8 @@ class DraftLength:
 
     def step_took(self, guesses: int, seconds: float, after_rollback: bool = False) -> None:
         """A step of the session, which was alone in the pipeline, was answered after that time."""
-        self._times.observe(guesses, seconds, after_rollback=after_rollback)
+        if self._observes:
+            self._times.observe(guesses, seconds, after_rollback=after_rollback)
 
     def drafted(self, tokens: int, seconds: float) -> None:
         """The draft model took that time for so many draft `tokens`."""
@@ -87,13 +93,21 @@ class DraftLength:
         """The number of draft tokens for the session, which has `position` tokens. 0: none, perhaps for a while."""
         if self.is_paused(position) or not self._times.plain_seconds or self._times.needs_plain_step:
             return 0
+        # A wrong estimate would prevent the steps that correct it, unless prompt lookup has run such steps meanwhile.
+        if self._paused_after == self._times.speculative_steps:
+            self._times.forget_costs()
+        self._paused_after = None
         if not (best := self._best()[0]):
-            self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
-            self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
-            self._times = StepTimes()  # or a wrong estimate would prevent the steps that correct it
-            self._drafted.clear()
-            self._assume(_DOUBTED_TOKENS)
+            self.pause()
         return best
+
+    def pause(self) -> None:
+        """Draft nothing for a while."""
+        self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
+        self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
+        self._paused_after = self._times.speculative_steps
+        self._drafted.clear()
+        self._assume(_DOUBTED_TOKENS)
 
     def _best(self) -> tuple[int, float]:
         if not (plain := self._times.plain_seconds):

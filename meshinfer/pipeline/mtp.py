@@ -15,13 +15,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from meshinfer.base.errors import MeshinferError, ProtocolError
-from meshinfer.engine.interface import SampleInput
+from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.interface import MtpHead, SampleInput
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.pending_steps import PendingStep
-from meshinfer.pipeline.speculative import DraftSource
+from meshinfer.pipeline.speculative import DraftSource, forgetting_on_error
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
 from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import OpenSession
@@ -33,9 +34,9 @@ class HeadDrafting(DraftSource):
 
     has_model = True
 
-    def __init__(self, vocab_size: int) -> None:
+    def __init__(self, vocab_size: int, times: StepTimes | None = None) -> None:
         self._vocab_size = vocab_size
-        self._length = DraftLength()
+        self._length = DraftLength(times)
         self._session = 0
         self._proposed: Sequence[int] = ()
         """Draft tokens that follow the session's latest token."""
@@ -100,8 +101,15 @@ def with_draft_tokens(
     answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
 ) -> StepAnswer:
     """The last stage's part: feed the head with the step that has just run, and add its draft tokens to the `answer`."""
-    if (head := stage.mtp) is None or not control.feeds_head or len(control.rows) != 1:
-        return answer
+    if (head := stage.mtp) is not None and control.feeds_head and len(control.rows) == 1:
+        with forgetting_on_error(head):  # the first stage pauses a head that proposes nothing
+            return _drafted_by(head, answer, control, stage, last_stage)
+    return answer
+
+
+def _drafted_by(
+    head: MtpHead, answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
+) -> StepAnswer:
     began = time.perf_counter()
     ((session, position, _),) = control.rows
     if (trace := stage.sessions.running(session)) is None:
@@ -118,9 +126,6 @@ def with_draft_tokens(
         """With the random numbers that the model will use, which raises the acceptance rate."""
         return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
 
-    try:
-        drafted = head.propose(tokens, most, how, start.stop_token_ids) if most > 0 else []
-    except MeshinferError:
-        return answer
+    drafted = head.propose(tokens, most, how, start.stop_token_ids) if most > 0 else []
     last_stage.head_proposed(session, tuple(drafted))
     return replace(answer, draft_tokens=tuple(drafted), draft_seconds=time.perf_counter() - began)

@@ -43,6 +43,7 @@ from meshinfer.pipeline.snapshots import tokens_to_snapshot
 from meshinfer.pipeline.speculative import Drafting, DraftSource
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_timeout import paging_seconds
+from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.topology.speculation import (
@@ -109,11 +110,6 @@ class Scheduler:
         )
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
-        self.drafts = _draft_source(load, stepper) if speculates else DraftSource()
-        if speculates:
-            self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
-        else:
-            self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
@@ -121,6 +117,11 @@ class Scheduler:
             rolls_back=not stepper.is_truncatable,
             spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - it is built from the batches
         )
+        self.drafts = _draft_source(load, stepper, self._batches.lookup_budget.times) if speculates else DraftSource()
+        if speculates:
+            self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
+        else:
+            self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self._admission: SessionAdmission = SessionAdmission(
             load, stepper, self._batches, self._shares, images, self._pending
         )
@@ -425,7 +426,9 @@ class Scheduler:
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
         after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
         if seconds is not None:
-            self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
+            self._batches.lookup_budget.step_took(
+                drafts, seconds, after_rollback=after_rollback
+            )  # the drafts share its times
         self.drafts.verified(pending, answer, seconds, after_rollback=after_rollback)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
@@ -472,10 +475,14 @@ class Scheduler:
             send_record(session.channel, SessionFailed(session.record.session_id, code, what))
 
 
-def _draft_source(load: LoadSeat, stepper: PipelineStage) -> DraftSource:
+def _draft_source(load: LoadSeat, stepper: PipelineStage, times: StepTimes) -> DraftSource:
     if load.placement.mtp:
-        return HeadDrafting(stepper.vocab_size)
-    return Drafting(stepper.draft, is_alone=len(load.placement.stages) == 1) if stepper.draft else DraftSource()
+        return HeadDrafting(stepper.vocab_size, times)
+    return (
+        Drafting(stepper.draft, is_alone=len(load.placement.stages) == 1, times=times)
+        if stepper.draft
+        else DraftSource()
+    )
 
 
 def max_step_tokens(load: LoadSeat) -> int:

@@ -9,17 +9,26 @@ are drafted by prompt lookup.
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from typing import TypeVar
+from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.interface import Drafter, SampleInput
+from meshinfer.engine.interface import Drafter, MtpHead, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.pending_steps import PendingStep
+from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 READ_TOKENS = 16
 """Least number of tokens that it prefills at once, if there are as many."""
@@ -34,6 +43,19 @@ _NEW_WINDOW_TOKENS = 256
 """A window begins with this many tokens, and grows to `DRAFT_WINDOW_TOKENS`. With more, each answer waits longer for drafts."""
 _SINK_TOKENS = 4
 """The text's first tokens stay in every window, as attention sinks."""
+_failed = WeakSet[Drafter | MtpHead]()
+
+
+@contextmanager
+def forgetting_on_error(drafter: Drafter | MtpHead) -> Generator[None]:
+    """An error of a draft model or an MTP head costs only draft tokens. The first one is a warning."""
+    try:
+        yield
+    except (MeshinferError, MemoryError, RuntimeError, ValueError) as error:  # MLX raises the last three
+        level = logging.DEBUG if drafter in _failed else logging.WARNING
+        log.log(level, "drafting failed, so decoding continues without draft tokens: %s", error)
+        _failed.add(drafter)
+        drafter.forget()
 
 
 class DraftSource:
@@ -84,14 +106,15 @@ class Drafting(DraftSource):
     """The draft model of an instance, and the session that it follows.
 
     `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
+    `times`: as for `DraftLength`.
     """
 
     has_model = True
 
-    def __init__(self, draft: Drafter, *, is_alone: bool) -> None:
+    def __init__(self, draft: Drafter, *, is_alone: bool, times: StepTimes | None = None) -> None:
         draft.forget()
         self._draft, self._is_alone = draft, is_alone
-        self._length = DraftLength()
+        self._length = DraftLength(times)
         self._session = 0
         self._chunk_tokens = READ_TOKENS
         """Number of tokens that it prefills at once now."""
@@ -110,11 +133,15 @@ class Drafting(DraftSource):
     def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
         if self._in_flight:  # its KV cache has these draft tokens, which may be accepted
             return False
-        return self.is_wanted(session, tokens) and self._draft.uncached(self._window(tokens)) >= LEAST_READ
+        return (
+            self.is_wanted(session, tokens)
+            and self._guarded(lambda: self._draft.uncached(self._window(tokens)), 0) >= LEAST_READ
+        )
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
-        if not self.is_behind(session, tokens):
-            return False
+        return self.is_behind(session, tokens) and self._guarded(lambda: self._prefill(tokens), False)
+
+    def _prefill(self, tokens: Sequence[int]) -> bool:
         began = time.perf_counter()
         self._draft.prefill(self._window(tokens)[:-1], self._chunk_tokens)  # the last one gives the first draft token
         seconds = time.perf_counter() - began
@@ -125,6 +152,9 @@ class Drafting(DraftSource):
         return True
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        return self._guarded(lambda: self._guess(session, record, tokens), ())
+
+    def _guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         generated = len(tokens) - len(record.token_ids)
         left = record.max_new_tokens - generated
         if left <= 1 or not self.is_wanted(session, tokens):
@@ -146,11 +176,7 @@ class Drafting(DraftSource):
             return SampleInput(sampling, len(known) - prompt_tokens, known, max(0, prompt_tokens))
 
         began = time.perf_counter()
-        try:
-            drafted = self._draft.propose(window, min(most, left - 1), how, record.stop_token_ids)
-        except MeshinferError:
-            self._length.checked(1, 0)
-            return ()
+        drafted = self._draft.propose(window, min(most, left - 1), how, record.stop_token_ids)
         if drafted:
             self._length.drafted(len(drafted), time.perf_counter() - began)
         self._in_flight = len(drafted)
@@ -160,7 +186,7 @@ class Drafting(DraftSource):
         self._follow(session)
         if self._length.is_paused(len(tokens)):
             return False
-        return self._in_flight > 0 or self._slide(tokens)
+        return self._in_flight > 0 or self._guarded(lambda: self._slide(tokens), False)
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
         if step.is_decode:
@@ -173,6 +199,12 @@ class Drafting(DraftSource):
             self._in_flight = 0
         if seconds is not None:
             self._length.step_took(guesses, seconds, after_rollback)
+
+    def _guarded(self, work: Callable[[], T], after_error: T) -> T:
+        with forgetting_on_error(self._draft):
+            return work()
+        self._length.pause()
+        return after_error
 
     def _window(self, tokens: Sequence[int]) -> list[int]:
         return [*tokens[:_SINK_TOKENS], *tokens[_SINK_TOKENS + self._skipped :]]

@@ -49,6 +49,8 @@ class StepTimes:
         self._state, self._covariance = _PRIOR.copy(), _PRIOR_COVARIANCE.copy()
         self._factors: list[float] = np.exp(self._state).tolist()
         self._plain_steps = self._uncompared_steps = 0
+        self.speculative_steps = 0
+        """How many it has observed."""
         self._slower_steps = 0
         """What is left of `_RETURN_STEPS`."""
         self._delays: dict[int, float] = {}
@@ -60,6 +62,13 @@ class StepTimes:
         """Reset the level for a new session, whose context changes the time of every step."""
         self._covariance[_LEVEL, _LEVEL] += 100.0
         self._plain_steps = min(self._plain_steps, LEAST_MEASURED - 1)
+
+    def forget_costs(self) -> None:
+        """Reset what draft tokens and rollbacks cost. The time of a plain step stays."""
+        self._state[1:] = _PRIOR[1:]
+        variance, self._covariance = self._covariance[_LEVEL, _LEVEL], _PRIOR_COVARIANCE.copy()
+        self._covariance[_LEVEL, _LEVEL] = variance
+        self._factors = np.exp(self._state).tolist()
 
     @property
     def plain_seconds(self) -> float | None:
@@ -104,6 +113,7 @@ class StepTimes:
         if seconds <= 0:
             return
         kind = min(draft_tokens, MOST_GUESSED) or (_RETURN if self._slower_steps else _LEVEL)
+        self.speculative_steps += draft_tokens > 0
         terms = np.zeros(len(_PRIOR))
         terms[_LEVEL] = terms[kind] = 1
         terms[_ROLLBACK] = after_rollback

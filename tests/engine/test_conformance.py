@@ -503,6 +503,25 @@ def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeyp
     assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
 
 
+@pytest.mark.parametrize("method", ["uncached", "prefill", "propose"])
+def test_a_draft_model_that_fails_pauses(
+    method: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    def fail(*_: object) -> None:
+        raise RuntimeError("[malloc] Unable to allocate")
+
+    draft, prompt = Pipeline(Model(SUBJECTS["exact"], Path()), (), drafts=True).stages[0].draft, PROMPT[:12]
+    assert draft is not None
+    monkeypatch.setattr(DraftLength, "next", lambda *_: 4)
+    monkeypatch.setattr(draft, method, fail)
+    for _ in range(2):
+        drafting = Drafting(draft, is_alone=False)
+        drafting.read(1, prompt)
+        assert not drafting.guess(1, wanted(1, prompt, 20, GREEDY), prompt)
+        assert drafting.is_pausing
+    assert caplog.text.count("drafting failed") == 1
+
+
 def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytest.MonkeyPatch):
     draft = Pipeline(Model(SUBJECTS["exact"], Path()), (), drafts=True).stages[0].draft
     assert draft is not None

@@ -80,3 +80,13 @@ def test_a_longer_context_does_not_count_as_a_cost_of_drafts():
         for count in lengths * 8:
             times.observe(count, plain * dense(count), after_rollback=False)
         assert [times.cost(3, 0), times.cost(15, 0)] == pytest.approx([dense(3), dense(15)], rel=0.1)
+
+
+@pytest.mark.parametrize("lookup_runs", [False, True])
+def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(lookup_runs: bool):
+    length = DraftLength(times := StepTimes())
+    for count in (0, 0, 0, 0, 1, 1) * 8:
+        times.observe(count, 1.0 + 2 * count, after_rollback=False)
+    assert (length.next(0), length.is_pausing) == (0, True)
+    times.observe(lookup_runs, 1.0 + 2 * lookup_runs, after_rollback=False)
+    assert (length.next(1000), times.cost(1, 0) > 2) == (not lookup_runs, lookup_runs)

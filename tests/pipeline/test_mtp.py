@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import weakref
 from collections.abc import Callable
@@ -14,6 +15,7 @@ import pytest
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.interface import find_engine
+from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS, DraftLength
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.prompt_lookup import PromptLookup
@@ -196,3 +198,22 @@ def test_invalid_draft_tokens_are_refused(drafted: tuple[int, ...]):
     control = StepControl(cache=1, rows=((1, 5, 1),), samples=True, feeds_head=True, wanted_drafts=2)
     with pytest.raises(ProtocolError, match="draft tokens"):
         HeadDrafting(VOCABULARY).answered(control, StepAnswer((SampledToken(1, 0),), draft_tokens=drafted), None)
+
+
+@pytest.mark.usefixtures("three_drafts")
+@pytest.mark.parametrize("method", ["_append", "_compute"])
+def test_a_head_that_fails_warns_once_and_drafts_again(
+    models: Models, method: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    calls, works = itertools.count(), getattr(MlxMtpHead, method)
+
+    def failing(*arguments: object) -> object:
+        if next(calls) in {1, 3}:
+            raise RuntimeError("[malloc] Unable to allocate")
+        return works(*arguments)
+
+    monkeypatch.setattr(MlxMtpHead, method, failing)
+    record, pipeline = wanted(1, PROMPT, 30, GREEDY), Pipeline(models(), THREE_STAGES, mtp=True)
+    assert pipeline.run(record) == Pipeline(models(), ()).run(record)
+    assert caplog.text.count("drafting failed") == 1
+    assert any(step.has_draft_tokens for step in pipeline.steps[-5:])

@@ -7,14 +7,11 @@ at once. When the window is full, its later half is computed again.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import SampleInput
 from meshinfer.engine.llama.layer_range import LayerRange
@@ -22,8 +19,6 @@ from meshinfer.engine.llama.mtp_context import MtpContext
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.planning.llama_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
-
-log = logging.getLogger(__name__)
 
 
 class LlamaMtpHead:
@@ -38,7 +33,6 @@ class LlamaMtpHead:
         self._hidden = np.empty((MTP_WINDOW_TOKENS, layers.header.get("embedding_length")), np.float32)
         """The first rows are the hidden states of `_tokens`."""
         self._context = MtpContext(layers)
-        self._has_failed = False
         self._latest: NDArray[np.float32] | None = None
         self._start = 0
         """Position of the first token that it holds."""
@@ -58,6 +52,10 @@ class LlamaMtpHead:
         """Keep the hidden states of a step for `follow`. The head runs on as many threads as that step."""
         self._latest = hidden[-(MTP_WINDOW_TOKENS // 2) :]
         self._context.use_threads(threads)
+
+    def forget(self) -> None:
+        self._context.truncate(0)
+        self._tokens, self._entries = [], []
 
     def follow(self, tokens: Sequence[int]) -> None:
         hidden, self._latest = self._latest, None
@@ -79,8 +77,7 @@ class LlamaMtpHead:
         self._hidden[len(held) : len(self._tokens)] = hidden
         # Later tokens of this step may be rejected draft tokens.
         if len(held) - len(self._entries) >= MTP_CHUNK_TOKENS:
-            with self._restarting_on_error():
-                self._extend(self._tokens, len(held))
+            self._extend(self._tokens, len(held))
 
     def propose(
         self,
@@ -92,18 +89,17 @@ class LlamaMtpHead:
         known, last = list(tokens), len(tokens) - 2 - self._start
         if not len(self._entries) <= last < len(self._tokens):
             return []
-        with self._restarting_on_error():
-            self._extend(tokens[self._start :], last)
-            hidden = self._hidden[last : last + 1]
-            for position in range(last, last + most):
-                logits, hidden = self._context.predict(position, known[-1], hidden)
-                if position == last:
-                    self._entries.append(known[-1])
-                (sample,) = sample_rows(logits, [sampling(known)], self._vocab_size)
-                if sample.token_id in stops:
-                    break
-                known.append(sample.token_id)
-            self._context.truncate(len(self._entries))
+        self._extend(tokens[self._start :], last)
+        hidden = self._hidden[last : last + 1]
+        for position in range(last, last + most):
+            logits, hidden = self._context.predict(position, known[-1], hidden)
+            if position == last:
+                self._entries.append(known[-1])
+            (sample,) = sample_rows(logits, [sampling(known)], self._vocab_size)
+            if sample.token_id in stops:
+                break
+            known.append(sample.token_id)
+        self._context.truncate(len(self._entries))
         return known[len(tokens) :]
 
     def _extend(self, tokens: Sequence[int], end: int) -> None:
@@ -116,13 +112,3 @@ class LlamaMtpHead:
         if len(self._entries) > entries:
             self._context.truncate(entries)
             del self._entries[entries:]
-
-    @contextmanager
-    def _restarting_on_error(self) -> Generator[None]:
-        """An error costs only draft tokens. The first stage pauses a head that proposes none."""
-        try:
-            yield
-        except MeshinferError as error:
-            log.log(logging.DEBUG if self._has_failed else logging.WARNING, "the MTP head failed: %s", error)
-            self._context.truncate(0)
-            self._has_failed, self._tokens, self._entries = True, [], []

@@ -101,6 +101,10 @@ class MlxMtpHead:
         self._latest = hidden if control.feeds_head else None
         return outputs
 
+    def forget(self) -> None:
+        self._hidden = None
+        self._restart(0)
+
     def follow(self, tokens: Sequence[int]) -> None:
         hidden, self._latest = self._latest, None
         if hidden is None:
