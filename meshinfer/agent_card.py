@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
 
 import trio
 
@@ -77,10 +79,7 @@ def first_card(
         helps=() if settings.shared_prefill else None,
         idle_ram_bytes=_offered_ram_bytes(settings) if machine.is_discrete else 0,
         load=0.0,
-        models=_shown(store.held()),
-        versions=announced_versions(store, parts),
-        parts=_parts_beside(store.held(), parts.announced_parts()),
-        rank_parts=_parts_beside(store.held(), parts.announced_rank_parts()),
+        **_scan_models(store, parts),
     )
 
 
@@ -89,21 +88,29 @@ def _offered_ram_bytes(settings: Settings) -> int:
     return offered_bytes(available_bytes(), total_bytes(), limit, settings.memory_reserve, follows=True)
 
 
-def _shown(held: tuple[HeldModel, ...]) -> tuple[HeldModel, ...]:
-    """The stored models that fit on the card."""
-    if len(held) > MODELS_ON_CARD:
-        left_out = ", ".join(model.model_id for model in held[MODELS_ON_CARD:])
-        log.warning("a card names %d models; the mesh does not see %s here", MODELS_ON_CARD, left_out)
-    return held[:MODELS_ON_CARD]
+def _scan_models(store: ModelStore, parts: PartStore) -> dict[str, Any]:
+    """The card's fields for what is stored. Blocks."""
+    # First, so that a model that another process stores meanwhile is never announced without its version.
+    held = store.held()
+    if left_out := held[MODELS_ON_CARD:]:
+        _warn_once(", ".join(model.model_id for model in left_out))
+    return {
+        "models": held[:MODELS_ON_CARD],
+        "parts": _parts_beside(held, parts.announced_parts()),
+        "rank_parts": _parts_beside(held, parts.announced_rank_parts()),
+        "versions": announced_versions(store, parts),
+    }
+
+
+@lru_cache(maxsize=1)
+def _warn_once(left_out: str) -> None:
+    log.warning("a card names %d models; the mesh does not see %s here", MODELS_ON_CARD, left_out)
 
 
 async def announce_models(own_card: OwnCard, store: ModelStore, parts: PartStore) -> None:
     """Announce a change of the stored models now, so that nodes that wait for it can use it."""
-    versions = await trio.to_thread.run_sync(announced_versions, store, parts)
-    held = await trio.to_thread.run_sync(store.held)
-    here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
-    of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
-    own_card.update(models=_shown(held), parts=here, rank_parts=of_ranks, versions=versions)
+    async with own_card.changing_models():
+        own_card.update(**await trio.to_thread.run_sync(_scan_models, store, parts))
 
 
 def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> tuple[HeldPart, ...]:
@@ -116,24 +123,14 @@ async def refresh_card(
     own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
 ) -> None:
     """Keep the card up to date with changes outside this process: models on disk, extras, and the machine's load."""
-    known = own_card.card.models
     others, polled_at = OthersLoad(), trio.current_time()
     while True:
         await sleep_to_tick(LOOK_AROUND_SECONDS)
-        held = await trio.to_thread.run_sync(store.held)
-        here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
-        of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
-        versions = await trio.to_thread.run_sync(announced_versions, store, parts)
+        await announce_models(own_card, store, parts)
         await trio.to_thread.run_sync(observe_versions, store, topology().nodes)
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
-        if held != await trio.to_thread.run_sync(store.held):
-            continue  # these reads may contradict each other, and would overwrite a newer announcement
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
-        # In one change, because a complete model may have become a part.
-        models = {"models": _shown(held)} if held != known or held[:MODELS_ON_CARD] != own_card.card.models else {}
-        known = held
-        shown = tuple(reports.values())[:TRANSFERS_ON_CARD]
-        own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, versions=versions, **models)
+        own_card.update(transfers=tuple(reports.values())[:TRANSFERS_ON_CARD])
         in_use = {placement.model_digest for placement in own_card.card.placements}
         disk_free_bytes = quantise(await trio.to_thread.run_sync(parts.free_bytes, in_use))
         own_card.update(disk_free_bytes=int(disk_free_bytes), extras=await trio.to_thread.run_sync(installed_extras))

@@ -273,7 +273,9 @@ class AgentParts:
         self.pulls = Pulls(self._get_model, self.transfers, self.spreading.spread, self._missing_companion)
         self.deletions = ModelDeletions(serving, store, self.transfers, self._announce_models)
         self.followed = FollowedModels(serving, store, self.deletions, self.transfers, self._announce_models)
-        self.namesakes = Namesakes(serving, store, self.deletions, self._announce_models)
+        self.namesakes = Namesakes(
+            serving, store, self.deletions, self._announce_models, self.network.own_card.changing_models
+        )
         self.spares = SpareLayers(this_node, serving.planner.node_waits.absences, files.free_layers)
         self.backend = ServingBackend(
             serving,

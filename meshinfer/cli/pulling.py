@@ -188,8 +188,7 @@ def _wait_for_agent(api: str | None, api_key: str, info: ModelInfo) -> None:
         while time.monotonic() < deadline:
             if is_offered():
                 get(api, api_key, f"/v1/models/{info.card.model_id}")  # it responds when the old id is gone
-                if is_offered():  # in mid-rename, the agent offers neither id
-                    return
+                return
             time.sleep(0.1)
     except MeshinferError:
         return  # the agent has ended, or wants a key; the model is stored all the same

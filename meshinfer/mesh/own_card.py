@@ -8,9 +8,13 @@ this run supersede those of earlier ones. Within an incarnation, versions count 
 from __future__ import annotations
 
 import logging
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+import trio
 
 from meshinfer.base.build import build_version as build_version  # noqa: PLC0414 - a public name of this module
 from meshinfer.base.errors import NoRoom
@@ -40,6 +44,7 @@ class OwnCard:
         """Signals changes in substance, which others should learn soon. Load and counters travel with the next
         announcement."""
         self._warnings: dict[str, str] = {}
+        self._models_lock = trio.Lock()
         self.outbids = 0
         """How often this run had to exceed the incarnation of another one."""
 
@@ -68,6 +73,13 @@ class OwnCard:
         if is_significant:
             self.changes.notify()
         return self._card
+
+    @asynccontextmanager
+    async def changing_models(self) -> AsyncGenerator[None]:
+        """Hold this from a change or a scan of the stored models until it is on the card. A task may enter it again."""
+        is_held = self._models_lock.statistics().owner is trio.lowlevel.current_task()
+        async with nullcontext() if is_held else self._models_lock:
+            yield
 
     def warn(self, topic: str, text: str) -> None:
         """Set the warning about `topic`, or remove it if `text` is empty. The card shows the newest warning."""

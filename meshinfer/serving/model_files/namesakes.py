@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
 import trio
@@ -37,14 +38,23 @@ OLLAMA_SECONDS = 10.0
 
 
 class Namesakes:
-    """Resolves this node's conflicts of ids. `announce` updates the models on its card."""
+    """Resolves this node's conflicts of ids.
+
+    `announce` updates the models on its card. No other task does so during `exclusively`.
+    """
 
     def __init__(
-        self, serving: Serving, store: ModelStore, deletions: ModelDeletions, announce: Callable[[], Awaitable[None]]
+        self,
+        serving: Serving,
+        store: ModelStore,
+        deletions: ModelDeletions,
+        announce: Callable[[], Awaitable[None]],
+        exclusively: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
     ) -> None:
         assert serving.registry is not None
         self._node, self._registry = serving.this_node, serving.registry
         self._store, self._deletions, self._announce = store, deletions, announce
+        self._exclusively = exclusively
         self._failed: set[ModelVersion] = set()
         self._compared: tuple[set[ModelId], float] = set(), 0.0
         """The ids that were looked up in Ollama last, and when."""
@@ -68,12 +78,13 @@ class Namesakes:
     async def _rename(self, version: ModelVersion) -> None:
         old, new = version.model_id, distinct_id(version.model_id, version.lineage)
         try:
-            await trio.to_thread.run_sync(self._store.make_distinct, old)
+            async with self._exclusively():
+                await trio.to_thread.run_sync(self._store.make_distinct, old)
+                await self._announce()
         except FileInUse:  # on Windows, a runner has its files open
             await self._deletions.free(old)
             raise
         log.warning("another laptop has a different %s, so other laptops know this one as %s", old, new)
-        await self._announce()
         own = (each for each in self._registry.records if (each.kind, each.model_id) == (OWN, old))
         await self._registry.put([replace(each, model_id=new) for each in own if each.label == version.lineage])
 
