@@ -54,12 +54,6 @@ class ContextExceeded(BadParameter):
         self.prompt_tokens = prompt_tokens
 
 
-class NotFound(BadInput):
-    """The path does not exist."""
-
-    code = "not_found"
-
-
 class MethodNotAllowed(BadInput):
     """The path does not support this method."""
 

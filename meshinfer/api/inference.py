@@ -25,7 +25,6 @@ from meshinfer.api.client_keys import client_key_id, needs_owner
 from meshinfer.api.conversation_dates import ConversationDates
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
-from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
@@ -39,7 +38,7 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenize import TokenisingApi
-from meshinfer.base.errors import BadInput
+from meshinfer.base.errors import BadInput, NotFound
 from meshinfer.base.ids import SessionId
 from meshinfer.caches.store import cache_directory
 from meshinfer.config import Settings

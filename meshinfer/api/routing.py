@@ -22,11 +22,11 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshinfer.api.errors import MethodNotAllowed, NotFound, headers_of, status_of
+from meshinfer.api.errors import MethodNotAllowed, headers_of, status_of
 from meshinfer.api.protocols import error_body
 from meshinfer.api.spec.endpoints import JSON, described
 from meshinfer.api.sse import to_json
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, NotFound
 
 _Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
 

@@ -50,6 +50,12 @@ class MissingExtra(BadInput):
     code = "missing_extra"
 
 
+class NotFound(BadInput):
+    """The path of an HTTP request, or what it names, does not exist."""
+
+    code = "not_found"
+
+
 class UnknownModel(MeshinferError):
     """No live node has this model, and it cannot be downloaded automatically."""
 
@@ -139,6 +145,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
         BadInput,
         NoChatTemplate,
         MissingExtra,
+        NotFound,
         UnknownModel,
         UnknownInstance,
         NoRoom,

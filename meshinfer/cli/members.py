@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import typer
 
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput, MeshinferError, NotFound
 from meshinfer.base.units import format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, request_and_wait
 from meshinfer.cli.agent_lookup import agent_url
@@ -74,11 +74,9 @@ def remove(
     try:
         url = agent_url(api, home)
         preview = get(url, api_key, f"/members/{quote(node, safe='')}")
-    except MeshinferError as error:
-        if isinstance(error, NoAgent) or error.what.startswith("no member"):  # other tools remove models with this word
-            advice = filter(None, (error.do, "To delete a model, use `meshinfer rm MODEL`"))
-            raise MeshinferError(error.what, do=". ".join(advice)) from None
-        raise
+    except (NoAgent, NotFound) as error:  # other tools remove models with this word
+        advice = filter(None, (error.do, "To delete a model, use `meshinfer rm MODEL`"))
+        raise MeshinferError(error.what, do=". ".join(advice)) from None
     _warn_of(preview)
     if not yes:
         if not is_terminal(sys.stdin):

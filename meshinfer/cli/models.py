@@ -11,7 +11,7 @@ from urllib.parse import quote
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, MeshinferError, Refused, UnknownModel
+from meshinfer.base.errors import BadInput, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, instances_here
@@ -287,11 +287,9 @@ def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "",
     try:
         for model in _to_delete(models, home, api_key, yes=yes):
             remove_model(model, home, api_key, unloads=True)
-    except MeshinferError as error:
-        if error.what.startswith("no model"):
-            advice = filter(None, (error.do, "To take a laptop out of the mesh, use `meshinfer remove NODE`"))
-            raise UnknownModel(error.what, do=". ".join(advice)) from None
-        raise
+    except UnknownModel as error:
+        advice = filter(None, (error.do, "To take a laptop out of the mesh, use `meshinfer remove NODE`"))
+        raise UnknownModel(error.what, expected=error.expected, do=". ".join(advice)) from None
 
 
 def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:

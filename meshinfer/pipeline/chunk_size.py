@@ -12,25 +12,26 @@ the usual one: the KV cache then grows in whole blocks.
 
 from __future__ import annotations
 
+from meshinfer.planning.chunk_rule import (
+    ALONE_LEAST_TOKENS,
+    ALONE_WORK,
+    LEAST_TOKENS,
+    longest_tokens,
+    rounded_tokens,
+    timely_tokens,
+)
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.topology.speed import ChunkCost
 
-ALONE_SECONDS = 2.0
-"""Time of a chunk in one stage while nobody decodes. A new request may wait this long for each chunk in flight."""
 SHARED_SECONDS = 0.5
 """Time of a chunk in all stages together while others decode: the longest gap between their tokens."""
-ALONE_LEAST_TOKENS = 128
 MIN_CHUNK_TOKENS = 32
-"""Usual lower limits in these two cases. With the CPU kernels, chunks of 128 tokens are as efficient as larger ones; with 64,
-a token takes about 8 % longer, and with 32 a quarter."""
-LONGEST_SECONDS = 8.0
-"""Where even so few tokens take longer than this in one stage, chunks shrink further, down to `LEAST_TOKENS`."""
-LEAST_TOKENS = 8
+"""The usual lower limit then."""
 CHUNK_SHARE = 2
 """While others decode, all chunks in flight together have at most 1/CHUNK_SHARE of the largest size. A higher value shortens
 the gaps between tokens, and makes prefill less efficient."""
-_ALONE_WORK, _SHARED_WORK = 8, 4
-"""A chunk's tokens should take this many times its fixed part. Rounding to a power of two may halve that."""
+_SHARED_WORK = 4
+"""As `ALONE_WORK`, while others decode."""
 _FIT_RATIO = 4
 """Two chunks must differ in size by this factor for their times to give the fixed part."""
 
@@ -91,7 +92,7 @@ class ChunkSize:
         if is_short and (tokens < MIN_CHUNK_TOKENS or seconds < 2 * self.fixed_seconds):
             return  # the end of a prompt: its time is mostly that of reading the weights
         index = _range_of(position + tokens // 2)
-        measured = max(seconds - self.fixed_seconds, seconds / _ALONE_WORK) / tokens
+        measured = max(seconds - self.fixed_seconds, seconds / ALONE_WORK) / tokens
         self._token_seconds[index] = (self._token_seconds.get(index, measured) + measured) / 2
 
     def _fit_fixed_part(self, tokens: int, seconds: float) -> None:
@@ -119,19 +120,18 @@ class ChunkSize:
         size: float = largest
         nearest, seconds = self._seconds_per_token(position)
         if seconds:
-            wanted = (SHARED_SECONDS / self._stages if is_shared else ALONE_SECONDS) / seconds
-            least = min(MIN_CHUNK_TOKENS if is_shared else ALONE_LEAST_TOKENS, LONGEST_SECONDS / seconds)
-            efficient = (_SHARED_WORK if is_shared else _ALONE_WORK) * self.fixed_seconds / nearest
+            shared = (SHARED_SECONDS / self._stages, MIN_CHUNK_TOKENS) if is_shared else ()
+            efficient = (_SHARED_WORK if is_shared else ALONE_WORK) * self.fixed_seconds / nearest
             if self._has_large_chunks and len(self._fastest) < 2 and not self.fixed_seconds:  # two sizes reveal it
                 efficient = max(
                     (2 * _FIT_RATIO * size for size, _ in self._fastest.values()), default=ALONE_LEAST_TOKENS
                 )
-            efficient = min(efficient, max(LONGEST_SECONDS, 2 * self.fixed_seconds) / seconds, self._most_tokens)
-            size = max(min(size, max(wanted, least, LEAST_TOKENS)), efficient)
+            efficient = min(efficient, longest_tokens(seconds, self.fixed_seconds), self._most_tokens)
+            size = max(min(size, timely_tokens(seconds, *shared)), efficient)
         if self._most_scores:
             size = min(size, max(1, self._most_scores / (position + size)))
         size = min(size, max(int(size) >> self._halvings, LEAST_TOKENS))
-        return largest if size == largest else 1 << (int(size).bit_length() - 1)
+        return rounded_tokens(size, largest)
 
     def _seconds_per_token(self, position: int) -> tuple[float, float]:
         """As measured nearest to there, and an upper bound. 0: nothing is known."""

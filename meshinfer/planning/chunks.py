@@ -11,7 +11,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from meshinfer.planning.cost import StageSpeed, prefill_time, scheduled_chunk_tokens
+from meshinfer.planning.chunk_rule import scheduled_chunk_tokens
+from meshinfer.planning.cost import StageSpeed, prefill_time
 from meshinfer.planning.measured import node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard

@@ -501,15 +501,6 @@ class PrefillTime:
         return min(max(1, needed), MAX_CHUNKS_IN_FLIGHT)
 
 
-def scheduled_chunk_tokens(token_seconds: float, most_tokens: int, fixed_seconds: float = 0.0) -> int:
-    """The size of a lone prompt's chunks, with these times of a stage. A test compares it with `pipeline.chunk_size`."""
-    if token_seconds * most_tokens <= 2.0:
-        return most_tokens
-    least = min(max(128, 8 * fixed_seconds / token_seconds), max(8.0, 2 * fixed_seconds) / token_seconds)
-    size = max(2.0 / token_seconds, least, 8)
-    return most_tokens if size >= most_tokens else 1 << (int(size).bit_length() - 1)
-
-
 def chunks_of(prompt_tokens: int, chunk_tokens: int) -> tuple[int, int]:
     """(count, tokens) of the prefill chunks of a prompt, taken as equally long.
 

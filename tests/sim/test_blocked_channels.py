@@ -9,7 +9,7 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.placement.planner_service import NEWS_SECONDS
+from meshinfer.serving.placement.leasing import NEWS_SECONDS
 from meshinfer.serving.seats.blocked_paths import BLOCKED_SECONDS
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import DIAL_SECONDS

@@ -18,8 +18,9 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.instance_choice import Begun
+from meshinfer.serving.placement.leasing import MAX_PLANNINGS
 from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.placement.planner_service import MAX_PLANNINGS, PlannerService
+from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.sessions.service import Sessions
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.testing.exact_answers import exact_answer

@@ -14,11 +14,11 @@ from meshinfer.api.admin.invitation import qr_rows
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.client_keys import ClientKey, new_key, valid_keys
-from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.errors import BadParameter
 from meshinfer.api.request_fields import Strict, without_nulls
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
-from meshinfer.base.errors import Refused
+from meshinfer.base.errors import NotFound, Refused
 from meshinfer.wire.model_records import MAX_LABEL_CHARACTERS, ModelRecord
 
 _MAX_BODY_BYTES = 4096

@@ -32,7 +32,7 @@ from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer,
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
-from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.errors import BadParameter
 from meshinfer.api.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.request_fields import node_named
@@ -40,7 +40,7 @@ from meshinfer.api.response import ProgressLines
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.validation import shown, what_is
-from meshinfer.base.errors import UnknownModel
+from meshinfer.base.errors import NotFound, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import FORMS, alias_of, forms_named, is_alias, parse_model_name, resolve

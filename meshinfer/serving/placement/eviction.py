@@ -39,7 +39,8 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import with_pool
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
+from meshinfer.serving.placement.leasing import NEWS_SECONDS
+from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.reachability import while_within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import DIRECT, Placement

@@ -47,8 +47,9 @@ from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_
 from meshinfer.serving.placement.extra_placing import ExtraPlacing
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
+from meshinfer.serving.placement.leasing import NEWS_SECONDS
 from meshinfer.serving.placement.next_placements import satisfies
-from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
+from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.planners import planners
 from meshinfer.serving.placement.pool_growth import PoolGrowth
 from meshinfer.serving.placement.remembered_loads import RememberedLoads

@@ -1,13 +1,6 @@
 """Places, repairs and deletes the instances of a model, on the node that is elected to plan for it (`election`).
 
-It computes candidates (`next_placements`), leases every seat of the best one (`seat_calls`) and commits:
-
-    planner ── lease ──▶ every seat, which decides by its own free memory
-            ◀─ granted ─
-            ── commit ─▶ every seat, which loads, links and announces `ready`
-
-If one seat refuses, the others are released and the next candidate is tried. Any node may be elected at any time, and
-two nodes may both consider themselves elected for a moment: leases make that safe.
+It computes candidates (`next_placements`), and leases and commits the best one that its nodes accept (`leasing`).
 
 The planner never retries. The caller decides that from the reply:
 
@@ -31,13 +24,13 @@ has announced a wrong epoch.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 import trio
 
-from meshinfer.base.errors import NoRoom, PeerLost, Refused, UnknownModel
+from meshinfer.base.errors import NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
@@ -53,6 +46,7 @@ from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.last_placements import LastPlacements
+from meshinfer.serving.placement.leasing import LOAD_AHEAD_SECONDS, NEWS_SECONDS, CandidateSearch, Leasing, OldEpochLost
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
     Candidates,
@@ -61,7 +55,7 @@ from meshinfer.serving.placement.next_placements import (
     with_memory_of,
 )
 from meshinfer.serving.placement.planners import possible_planners
-from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
+from meshinfer.serving.placement.seat_calls import SeatCalls
 from meshinfer.serving.placement.waiting import NodeWaits
 from meshinfer.serving.seats.service import LEAVING, SeatService
 from meshinfer.serving.this_node import ThisNode
@@ -80,27 +74,8 @@ from meshinfer.wire.messages import (
 
 log = logging.getLogger(__name__)
 
-MAX_PLANNINGS = 4
-"""Maximum planning rounds for one placement, each using the failures of the last. Two laptops that are suspended at the
-same time take two plans, and so do two models that are requested within 0.1 s. If it takes more, this node's view is too
-old to plan with."""
-LOAD_AHEAD_SECONDS = 15.0
-"""How long the old epoch continues while the seats of a leaving node are loaded elsewhere. If loading takes longer, it
-is completed in the new epoch, and running responses pause."""
 RESUME_POLL_SECONDS = 0.1
 """Interval at which a resuming node checks whether it may plan again."""
-NEWS_SECONDS = 0.3
-"""Time until recent changes of other nodes have arrived here. Gossip of a change takes milliseconds, 0.25 s at most."""
-ANNOUNCE_SECONDS = 5.0
-"""How long a new placement may take to appear in the view. Gossip of a change takes milliseconds."""
-
-
-_Search = Callable[[frozenset[NodeId]], Awaitable[Candidates]]
-"""Finds candidates without the given silent nodes."""
-
-
-class _OldEpochLost(NoRoom):
-    """No candidate could be placed, and a failed attempt has already replaced seats of the old epoch."""
 
 
 class PlannerService:
@@ -110,11 +85,11 @@ class PlannerService:
         self._this_node = this_node
         self._seats = seats
         self._calls = SeatCalls(this_node, seats)
-        self._ahead = LoadingAhead(this_node, self._calls, waits)
         self._candidates = NextPlacements(this_node)
         self._planning = Locks[ModelId]()
         """Serialises the placement of each model."""
         self.drafts = AutoDrafts(this_node)
+        self._leasing = Leasing(this_node, seats, self._calls, LoadingAhead(this_node, self._calls, waits), self.drafts)
         self.node_waits = NodeWaits(this_node)
         self.last_placements = LastPlacements(this_node)
         self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
@@ -181,7 +156,7 @@ class PlannerService:
             instance_id, old, epoch = self._unused_instance_id(ask)
             try:
                 return await self._plan_and_place(ask, instance_id, epoch, old)
-            except _OldEpochLost:
+            except OldEpochLost:
                 raise
             except NoRoom:
                 current = self._this_node.instance(old.instance_id, old.epoch) if old else None
@@ -201,13 +176,13 @@ class PlannerService:
             return [plan] if silent.isdisjoint(placement.node_ids) and not self.is_deleted(source) else [], ()
 
         if placement.seats == source.placement.seats:
-            return await self._place_best(source.instance_id, source.epoch + 1, candidates, is_repair=True)
+            return await self._leasing.place_best(source.instance_id, source.epoch + 1, candidates, is_repair=True)
         async with self._planning.hold(placement.model_id):
             for each in self._not_deleted(placement.model_id):
                 if each.placement.node_ids == placement.node_ids:  # another origin was faster
                     return _placed(each)
             instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
-            return await self._place_best(instance_id, epoch, candidates, is_repair=False)
+            return await self._leasing.place_best(instance_id, epoch, candidates, is_repair=False)
 
     async def fits(self, ask: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
         """Whether there would be a placement for `ask` without the `evicted` instances, and the draft models of others."""
@@ -299,7 +274,7 @@ class PlannerService:
 
         async with self._planning.hold(before.model_id):
             if self._this_node.instance(repair.instance_id, repair.epoch):
-                await self._place_best(repair.instance_id, repair.epoch + 1, candidates, is_repair=True)
+                await self._leasing.place_best(repair.instance_id, repair.epoch + 1, candidates, is_repair=True)
 
     async def give_away(self, instance: Instance, leaving: NodeId) -> Placed:
         """Move the seats that `leaving` holds of `instance` to other nodes.
@@ -326,7 +301,9 @@ class PlannerService:
 
         epoch = instance.epoch + 1
         fixed = _fixed_if(instance.placement.is_fixed, candidates)
-        return await self._place_best(instance.instance_id, epoch, fixed, is_repair=True, still_serving=instance)
+        return await self._leasing.place_best(
+            instance.instance_id, epoch, fixed, is_repair=True, still_serving=instance
+        )
 
     async def move(self, instance: Instance, plans: Sequence[Plan], transfer_seconds: float = 0.0) -> Placed:
         """Place the next epoch of a working instance as the first of `plans` that its nodes accept.
@@ -344,7 +321,7 @@ class PlannerService:
 
         epoch, seconds = instance.epoch + 1, LOAD_AHEAD_SECONDS + 2 * transfer_seconds
         ask = Place(instance.placement.model_id, Workload(), Constraints())
-        return await self._place_best(
+        return await self._leasing.place_best(
             instance.instance_id,
             epoch,
             candidates,
@@ -363,7 +340,9 @@ class PlannerService:
             return plans if self._this_node.instance(instance.instance_id, instance.epoch) else (), ()
 
         async with self._planning.hold(card.model_id):
-            await self._place_best(instance.instance_id, instance.epoch + 1, candidates, is_repair=True, drafts=False)
+            await self._leasing.place_best(
+                instance.instance_id, instance.epoch + 1, candidates, is_repair=True, drafts=False
+            )
 
     async def release(self, superseded: Instance) -> None:
         """Free the seats of an epoch that a newer one has replaced. Its responses then continue in the newer one."""
@@ -391,14 +370,8 @@ class PlannerService:
         return reported, tuple(node for node in unconfirmed if node in holders)
 
     async def wait_until_in_view(self, placed: Placed) -> Instance | None:
-        """The placed instance, as soon as this node sees it; None if it is deleted first, or after `ANNOUNCE_SECONDS`."""
-        watch = self._this_node.mesh.changes()
-        with trio.move_on_after(ANNOUNCE_SECONDS):
-            while not self.is_deleted(placed):
-                if (instance := self._this_node.instance(placed.instance_id)) and instance.epoch >= placed.epoch:
-                    return instance
-                await watch.changed()
-        return None
+        """As `Leasing.wait_until_in_view`."""
+        return await self._leasing.wait_until_in_view(placed)
 
     async def _await_resumed(self) -> None:
         """Wait until this node is no longer resuming from suspend: some time has passed, or another node was heard."""
@@ -441,7 +414,7 @@ class PlannerService:
             for instance in others:
                 await self.delete(instance, is_automatic=True)
         epoch = first.epoch + 1
-        return await self._place_best(
+        return await self._leasing.place_best(
             first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True, ask=ask
         )
 
@@ -471,7 +444,10 @@ class PlannerService:
         if before:  # it may have left the view with its only node, which still holds that epoch
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
         load = None if old or before or ask.copy_depth else ask
-        placed = await self._place_best(instance_id, epoch, fixed, is_repair=old is not None, ask=load)
+        has_cut = load is None or self._previous(load, None) is not None
+        placed = await self._leasing.place_best(
+            instance_id, epoch, fixed, is_repair=old is not None, ask=load, has_cut=has_cut
+        )
         if before and satisfies(before.placement, ask) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before
         return placed
@@ -510,124 +486,6 @@ class PlannerService:
                 raise
             log.warning("%s continues without its draft model: %s", card.model_id, error)
             return card
-
-    async def _place_best(
-        self,
-        instance_id: InstanceId,
-        epoch: int,
-        candidates: _Search,
-        *,
-        is_repair: bool,
-        still_serving: Instance | None = None,
-        ahead_seconds: float = LOAD_AHEAD_SECONDS,
-        ask: Place | None = None,
-        drafts: bool = True,
-    ) -> Placed:
-        """Lease and commit the first candidate that all its nodes accept.
-
-        This is a search: each attempt uses what the failed ones have revealed.
-
-            a node does not answer                  new plans without it
-            a node has seen a newer epoch           the same plans, in a higher one
-            a node has promised its memory          the next plan; after the last one, new plans once gossip has arrived
-            a node knows of an earlier deletion     the same plans, above it; a repair ends
-
-        If a node is silent, the next candidate of the same plan would be worse than a new plan: it may put other layers on
-        the live nodes, which loses layers that are in memory.
-
-        Args:
-            instance_id: the instance to place.
-            epoch: the first epoch to try.
-            candidates: returns candidates and refusals without the given silent nodes.
-            is_repair: if a repair fails, the layers that it has loaded or taken over are kept for the next one.
-            still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
-            ahead_seconds: time limit for that.
-            ask: given if seats may load an automatic draft model.
-            drafts: whether they may have one at all.
-
-        Raises:
-            NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
-            PeerLost: a node does not answer, and this node has only just resumed from suspend.
-            Refused: the instance was deleted meanwhile.
-        """
-        begun_epoch = epoch
-        silent: frozenset[NodeId] = frozenset()
-        failures: list[str] = []
-        error: type[NoRoom] = NoRoom
-        for _ in range(MAX_PLANNINGS):
-            plans, refusals = await candidates(silent)
-            if not plans:
-                why = refusals[0].explanation if refusals else "no live node can hold the model"
-                names = ", ".join(sorted(self._this_node.called(node) for node in silent))
-                has_own_remedy = bool(refusals) and refusals[0].constraint == "engine"
-                raise error(
-                    f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
-                    do="" if has_own_remedy else "`meshinfer plan MODEL` shows every candidate with its numbers",
-                )
-            if drafts:
-                has_cut = is_repair or not ask or self._previous(ask, None) is not None
-                plans = await self.drafts.to_lease(instance_id, plans, ask, has_cut=has_cut)
-            for candidate in plans:
-                tried = Tried("", epoch)
-                if still_serving:
-                    tried = await self._ahead.prepare(still_serving, epoch, candidate, begun_epoch, ahead_seconds)
-                if tried.succeeded:
-                    tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair)
-                if tried.succeeded:
-                    placed = Placed(instance_id, epoch, candidate.placement, tuple(refusals[:64]))
-                    await self.wait_until_in_view(placed)  # so that the next request for this model finds it
-                    return placed
-                if tried.silent and self._this_node.mesh.is_resuming():
-                    raise PeerLost(f"this node has just resumed from suspend: {tried.why}", do="try again in a moment")
-                failures.append(tried.why)
-                error = _OldEpochLost if tried.is_committed else error
-                silent |= tried.silent
-                epoch = tried.epoch + 1
-                if tried.deletion is not None:
-                    # There was no instance when the request came, so the deletion is older (this node may have restarted).
-                    begun_epoch = epoch = self._seats.next_epoch(instance_id)
-                if tried.silent or tried.is_stale:
-                    break
-            else:
-                await trio.sleep(NEWS_SECONDS)
-        for why in failures:
-            log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
-        more = f" ({len(failures) - 1} other placements failed too)" if failures[1:] else ""
-        raise error(f"the nodes do not accept their layers: {failures[0][:500]}{more}", do="try again in a moment")
-
-    async def _try(
-        self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool
-    ) -> Tried:
-        """Lease and commit all seats of `candidate`. If one refuses, release all of them.
-
-        Raises:
-            Refused: the instance was deleted after this attempt began, or has no epoch left.
-        """
-        if epoch > LAST_EPOCH:
-            self._seats.saw_epoch(instance_id, LAST_EPOCH)
-            raise Refused(f"instance {instance_id} has no epoch left", do="try again to get another instance")
-        placement = candidate.placement
-        newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch)
-        if tried.succeeded:
-            tried = await self._calls.commit_all(Placed(instance_id, epoch, placement))
-        is_void = self._seats.is_deleted(instance_id, begun_epoch)
-        if tried.succeeded and not is_void:
-            where = ", ".join(self._this_node.called(node) for node in placement.node_ids)
-            log.info("instance %s epoch %d is placed on %s", instance_id, epoch, where)
-            return tried
-        keeps = is_repair and not is_void and tried.deletion is None
-        ref = SeatRef(instance_id, epoch, placement.placement_id, "its placing failed", keeps)
-        # On nodes that miss this call, the leases lapse by themselves.
-        await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, ref)
-        if keeps and self._seats.is_deleted(instance_id, begun_epoch):  # deleted during that call
-            free = replace(ref, keeps_layers=False)
-            await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, free)
-        is_void = self._seats.is_deleted(instance_id, begun_epoch)
-        if tried.deletion is not None:
-            await self._seats.delete(tried.deletion)  # so that this node knows of it from now on
-        if is_void or (is_repair and tried.deletion is not None):
-            raise Refused(f"instance {instance_id} was deleted while it was being placed", do="ask again")
-        return replace(tried, epoch=max(epoch, newest))
 
     def _usable_instance(self, ask: Place) -> Instance | None:
         """An instance in the view that satisfies `ask` and is not broken."""
@@ -676,7 +534,7 @@ class PlannerService:
         return encode(await self.place(decode(Place, payload)))
 
 
-def _fixed_if(is_fixed: bool, search: _Search, copy_depth: int = 0) -> _Search:
+def _fixed_if(is_fixed: bool, search: CandidateSearch, copy_depth: int = 0) -> CandidateSearch:
     """`search`, with `Placement.is_fixed` and `copy_depth` set in its candidates."""
 
     async def marked(silent: frozenset[NodeId]) -> Candidates:

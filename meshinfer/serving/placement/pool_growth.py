@@ -39,7 +39,8 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
-from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
+from meshinfer.serving.placement.leasing import NEWS_SECONDS
+from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.kv_format import KvFormat

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationInput, RequestFacts, TextPiece, Usage
-from meshinfer.api.errors import BadParameter, NotFound, UnsupportedParameter
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
-from meshinfer.base.errors import PeerLost
+from meshinfer.base.errors import NotFound, PeerLost
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
 from meshinfer_testing.text import tiny_tokenizer

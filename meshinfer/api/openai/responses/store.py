@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.errors import BadParameter
+from meshinfer.base.errors import NotFound
 from meshinfer.base.units import MIB
 
 MEMORY_BYTES = 64 * MIB

@@ -1,0 +1,191 @@
+"""Leases and commits the best candidate of a placement that all its nodes accept.
+
+    planner ── lease ──▶ every seat, which decides by its own free memory
+            ◀─ granted ─
+            ── commit ─▶ every seat, which loads, links and announces `ready`
+
+If one seat refuses, the others are released and the next candidate is tried. Any node may be elected at any time, and
+two nodes may both consider themselves elected for a moment: leases make that safe.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import trio
+
+from meshinfer.base.errors import NoRoom, PeerLost, Refused
+from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.plan import Plan
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.auto_drafts import AutoDrafts
+from meshinfer.serving.placement.loading_ahead import LoadingAhead
+from meshinfer.serving.placement.next_placements import Candidates
+from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
+from meshinfer.serving.seats.service import SeatService
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import LAST_EPOCH
+from meshinfer.wire.messages import RELEASE, Place, Placed, SeatRef
+
+log = logging.getLogger(__name__)
+
+MAX_PLANNINGS = 4
+"""Maximum planning rounds for one placement, each using the failures of the last. Two laptops that are suspended at the
+same time take two plans, and so do two models that are requested within 0.1 s. If it takes more, this node's view is too
+old to plan with."""
+LOAD_AHEAD_SECONDS = 15.0
+"""How long the old epoch continues while the seats of a leaving node are loaded elsewhere. If loading takes longer, it
+is completed in the new epoch, and running responses pause."""
+NEWS_SECONDS = 0.3
+"""Time until recent changes of other nodes have arrived here. Gossip of a change takes milliseconds, 0.25 s at most."""
+ANNOUNCE_SECONDS = 5.0
+"""How long a new placement may take to appear in the view. Gossip of a change takes milliseconds."""
+
+
+CandidateSearch = Callable[[frozenset[NodeId]], Awaitable[Candidates]]
+"""Finds candidates without the given silent nodes."""
+
+
+class OldEpochLost(NoRoom):
+    """No candidate could be placed, and a failed attempt has already replaced seats of the old epoch."""
+
+
+class Leasing:
+    """Turns a planner's candidates into instances."""
+
+    def __init__(
+        self, this_node: ThisNode, seats: SeatService, calls: SeatCalls, ahead: LoadingAhead, drafts: AutoDrafts
+    ) -> None:
+        self._this_node, self._seats = this_node, seats
+        self._calls, self._ahead, self._drafts = calls, ahead, drafts
+
+    async def place_best(
+        self,
+        instance_id: InstanceId,
+        epoch: int,
+        candidates: CandidateSearch,
+        *,
+        is_repair: bool,
+        still_serving: Instance | None = None,
+        ahead_seconds: float = LOAD_AHEAD_SECONDS,
+        ask: Place | None = None,
+        drafts: bool = True,
+        has_cut: bool = True,
+    ) -> Placed:
+        """Lease and commit the first candidate that all its nodes accept.
+
+        This is a search: each attempt uses what the failed ones have revealed.
+
+            a node does not answer                  new plans without it
+            a node has seen a newer epoch           the same plans, in a higher one
+            a node has promised its memory          the next plan; after the last one, new plans once gossip has arrived
+            a node knows of an earlier deletion     the same plans, above it; a repair ends
+
+        If a node is silent, the next candidate of the same plan would be worse than a new plan: it may put other layers on
+        the live nodes, which loses layers that are in memory.
+
+        Args:
+            instance_id: the instance to place.
+            epoch: the first epoch to try.
+            candidates: returns candidates and refusals without the given silent nodes.
+            is_repair: if a repair fails, the layers that it has loaded or taken over are kept for the next one.
+            still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
+            ahead_seconds: time limit for that.
+            ask: given if seats may load an automatic draft model.
+            drafts: whether they may have one at all.
+            has_cut: whether the model has a cut from an earlier placement, which a draft model must not move.
+
+        Raises:
+            NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
+            PeerLost: a node does not answer, and this node has only just resumed from suspend.
+            Refused: the instance was deleted meanwhile.
+        """
+        begun_epoch = epoch
+        silent: frozenset[NodeId] = frozenset()
+        failures: list[str] = []
+        error: type[NoRoom] = NoRoom
+        for _ in range(MAX_PLANNINGS):
+            plans, refusals = await candidates(silent)
+            if not plans:
+                why = refusals[0].explanation if refusals else "no live node can hold the model"
+                names = ", ".join(sorted(self._this_node.called(node) for node in silent))
+                has_own_remedy = bool(refusals) and refusals[0].constraint == "engine"
+                raise error(
+                    f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
+                    do="" if has_own_remedy else "`meshinfer plan MODEL` shows every candidate with its numbers",
+                )
+            if drafts:
+                plans = await self._drafts.to_lease(instance_id, plans, ask, has_cut=has_cut)
+            for candidate in plans:
+                tried = Tried("", epoch)
+                if still_serving:
+                    tried = await self._ahead.prepare(still_serving, epoch, candidate, begun_epoch, ahead_seconds)
+                if tried.succeeded:
+                    tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair)
+                if tried.succeeded:
+                    placed = Placed(instance_id, epoch, candidate.placement, tuple(refusals[:64]))
+                    await self.wait_until_in_view(placed)  # so that the next request for this model finds it
+                    return placed
+                if tried.silent and self._this_node.mesh.is_resuming():
+                    raise PeerLost(f"this node has just resumed from suspend: {tried.why}", do="try again in a moment")
+                failures.append(tried.why)
+                error = OldEpochLost if tried.is_committed else error
+                silent |= tried.silent
+                epoch = tried.epoch + 1
+                if tried.deletion is not None:
+                    # There was no instance when the request came, so the deletion is older (this node may have restarted).
+                    begun_epoch = epoch = self._seats.next_epoch(instance_id)
+                if tried.silent or tried.is_stale:
+                    break
+            else:
+                await trio.sleep(NEWS_SECONDS)
+        for why in failures:
+            log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
+        more = f" ({len(failures) - 1} other placements failed too)" if failures[1:] else ""
+        raise error(f"the nodes do not accept their layers: {failures[0][:500]}{more}", do="try again in a moment")
+
+    async def _try(
+        self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool
+    ) -> Tried:
+        """Lease and commit all seats of `candidate`. If one refuses, release all of them.
+
+        Raises:
+            Refused: the instance was deleted after this attempt began, or has no epoch left.
+        """
+        if epoch > LAST_EPOCH:
+            self._seats.saw_epoch(instance_id, LAST_EPOCH)
+            raise Refused(f"instance {instance_id} has no epoch left", do="try again to get another instance")
+        placement = candidate.placement
+        newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch)
+        if tried.succeeded:
+            tried = await self._calls.commit_all(Placed(instance_id, epoch, placement))
+        is_void = self._seats.is_deleted(instance_id, begun_epoch)
+        if tried.succeeded and not is_void:
+            where = ", ".join(self._this_node.called(node) for node in placement.node_ids)
+            log.info("instance %s epoch %d is placed on %s", instance_id, epoch, where)
+            return tried
+        keeps = is_repair and not is_void and tried.deletion is None
+        ref = SeatRef(instance_id, epoch, placement.placement_id, "its placing failed", keeps)
+        # On nodes that miss this call, the leases lapse by themselves.
+        await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, ref)
+        if keeps and self._seats.is_deleted(instance_id, begun_epoch):  # deleted during that call
+            free = replace(ref, keeps_layers=False)
+            await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, free)
+        is_void = self._seats.is_deleted(instance_id, begun_epoch)
+        if tried.deletion is not None:
+            await self._seats.delete(tried.deletion)  # so that this node knows of it from now on
+        if is_void or (is_repair and tried.deletion is not None):
+            raise Refused(f"instance {instance_id} was deleted while it was being placed", do="ask again")
+        return replace(tried, epoch=max(epoch, newest))
+
+    async def wait_until_in_view(self, placed: Placed) -> Instance | None:
+        """The placed instance, as soon as this node sees it; None if it is deleted first, or after `ANNOUNCE_SECONDS`."""
+        watch = self._this_node.mesh.changes()
+        with trio.move_on_after(ANNOUNCE_SECONDS):
+            while not self._seats.is_deleted(placed.instance_id, placed.epoch):
+                if (instance := self._this_node.instance(placed.instance_id)) and instance.epoch >= placed.epoch:
+                    return instance
+                await watch.changed()
+        return None
