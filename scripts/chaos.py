@@ -1,8 +1,11 @@
 """Plays every fault many times, measures what churn costs, and writes a table to build/chaos/.
 
-    ./scripts/chaos                                   everything: an hour and more
+    ./scripts/chaos                                   everything: many hours
     ./scripts/chaos --real-runs 0                     simulation only
+    ./scripts/chaos --sample 30 --real-runs 1         30 scenarios, on real agents only
     ./scripts/chaos --only "kill middle" --seed 7     one run again, with the agents' log
+
+A run that was interrupted or has failed resumes: scenarios that have passed with the same code are not played again.
 
 A simulated pause consists of the protocol's own waits (none for a broken channel, two seconds for a silent node) and of the stated
 times to load layers and to read the prompt again. Real agents share the cores of this machine with their runners and this
@@ -18,7 +21,7 @@ Words in the names of faults:
     deafen, mute, bridge     a node receives nothing, or sends nothing; two nodes cannot reach each other, but others reach both
     connections, channels    connections between agents, between runners
 
-Exit code 0 only if every promise held in every run. The last line is JSON.
+Exit code 0 only if there were runs, and every promise held in each. With CI=true, no environment may be skipped. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -30,10 +33,11 @@ import logging
 import math
 import os
 import platform
+import random
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -71,6 +75,7 @@ from meshinfer_testing.real_agents.agent_witness import idle_cpu
 from meshinfer_testing.real_agents.faulty_channels import FaultyChannels
 from meshinfer_testing.real_agents.faulty_connections import FaultyConnections
 from meshinfer_testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from scripts.passes import Passes, code_version
 
 LOG = Path("build/chaos")
 REAL_AGENTS = 5
@@ -88,6 +93,10 @@ class Row:
     outcomes: list[Outcome] = field(default_factory=list[Outcome])
     crashed: list[str] = field(default_factory=list[str])
     """Runs that ended with an exception: a bug in the product or in the test tools."""
+
+    @property
+    def broken(self) -> int:
+        return len(self.crashed) + sum(bool(outcome.violations) for outcome in self.outcomes)
 
     def worst(self) -> str:
         """The phases of the longest pause; empty if they are not known."""
@@ -127,10 +136,12 @@ HEADER = (
 
 
 class Report:
-    """Prints lines, and writes them to a file at the end."""
+    """Counts the runs, prints lines, and writes them to a file at the end. Scenarios that pass are added to `passes`."""
 
-    def __init__(self) -> None:
+    def __init__(self, passes: Passes | None = None) -> None:
         self.lines: list[str] = []
+        self.passes = passes
+        self.runs = self.earlier_runs = self.broken = self.skipped = 0
 
     def say(self, text: str = "") -> None:
         self.lines.append(text)
@@ -174,13 +185,28 @@ SETTINGS = (
 WRONG_CLOCKS = Setting("with wrong clocks", SkewedClocks)
 
 
+def named(title: str, chosen: Iterable[Scenario], seeds: Sequence[int]) -> dict[str, Scenario]:
+    """The scenarios of a section, by their names in the record of passes."""
+    return {f"{title} / {scenario.name} / {len(seeds)} runs": scenario for scenario in chosen}
+
+
+def not_passed(chosen: Mapping[str, Scenario], seeds: Sequence[int], report: Report) -> dict[str, Scenario]:
+    """Report the scenarios that have passed before, and return the others."""
+    passes = report.passes
+    if passes is None or not (passed := [name for name in chosen if name in passes]):
+        return dict(chosen)
+    report.say("\n".join(("From an earlier run of this code:\n", HEADER, *map(passes.result, passed), "")))
+    report.earlier_runs += len(passed) * len(seeds)
+    return {name: scenario for name, scenario in chosen.items() if name not in passed}
+
+
 def play_all(
-    chosen: Iterable[Scenario], seeds: Iterable[int], play: Callable[[Scenario, int], Outcome], report: Report
+    chosen: Mapping[str, Scenario], seeds: Sequence[int], play: Callable[[Scenario, int], Outcome], report: Report
 ) -> list[Row]:
     rows: list[Row] = []
-    seeds = tuple(seeds)
-    report.say(HEADER)
-    for scenario in chosen:
+    if chosen:
+        report.say(HEADER)
+    for name, scenario in chosen.items():
         row = Row(scenario)
         for seed in seeds:
             try:
@@ -194,6 +220,9 @@ def play_all(
                 print(f"  {outcome.replay}\n    {violation}", file=sys.stderr, flush=True)
         rows.append(row)
         report.say(row.cells())
+        report.runs, report.broken = report.runs + len(seeds), report.broken + row.broken
+        if report.passes and not row.broken:
+            report.passes.add(name, row.cells())
     return rows
 
 
@@ -234,18 +263,15 @@ def unrelated(report: Report) -> None:
 
 
 def real(
-    report: Report, setting: Setting, chosen: Iterable[Scenario], seeds: Iterable[int], *, logs: bool
-) -> list[Row]:
+    report: Report, setting: Setting, chosen: Mapping[str, Scenario], seeds: Sequence[int], *, logs: bool, figures: bool
+) -> None:
     """Play all of `chosen` in one setting."""
     if why := setting.machines.why_not():
         report.say(f"Skipped: {why}.")
-        return []
+        report.skipped += len(chosen)
+        return
     store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "gguf-models"
-    try:
-        pull(MODEL, ModelStore(store), lambda _: None)
-    except MeshinferError as error:
-        report.say(f"Skipped: the small model cannot be pulled: {error}")
-        return []
+    pull(MODEL, ModelStore(store), lambda _: None)
     report.say(
         f"{setting.agents} agents, {MODEL} over three of them, {psutil.cpu_count()} cores for everything, load "
         f"{os.getloadavg()[0]:.1f} at the beginning. Clients stream over HTTP; a time is that at which a character arrived.\n"
@@ -253,33 +279,28 @@ def real(
     with agent_group(setting.machines, store, setting.agents, setting.memory_bytes) as group:
         group.form = setting.form
         rows = play_all(chosen, seeds, chaos_agents.AgentChaos(group).play, report)
-        group.keeps_logs = logs or any(row.crashed or any(one.violations for one in row.outcomes) for row in rows)
+        group.keeps_logs = logs or any(row.broken for row in rows)
         if group.keeps_logs:
             print(f"  logs: {group.machines.directory}", file=sys.stderr, flush=True)
-        shares, seconds = idle_share(group)
+        shares, seconds = idle_share(group) if figures else ({}, 0.0)
     if worst := [line for row in rows if (line := row.worst())]:
         report.say(
             "\nThe phases of the longest pause of each scenario, in seconds after the fault, from the agents' logs:\n"
         )
         report.say("\n".join(worst))
-    told = ", ".join(f"{name} {100 * share:.1f} %" for name, share in shares.items())
-    report.say(
-        f"\nAfter {seconds:.0f} s without requests, agent and runners together use this share of one core: {told}."
-    )
+    if told := ", ".join(f"{name} {100 * share:.1f} %" for name, share in shares.items()):
+        report.say(
+            f"\nAfter {seconds:.0f} s without requests, agent and runners together use this share of one core: {told}."
+        )
     report.say(f"Load {os.getloadavg()[0]:.1f} at the end.")
-    return rows
 
 
 def real_neighbours(report: Report, rounds: int) -> None:
     """Measure an answer while other nodes fail, on real agents. Rounds with and without a failure alternate."""
     report.say("\n## A request on other nodes, real agents\n")
     assets = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets"
-    try:
-        pull(MODEL, ModelStore(assets / "models"), lambda _: None)
-        store = neighbours.two_models(assets / "models" / MODEL, assets / "two-models")
-    except MeshinferError as error:
-        report.say(f"Skipped: the small model cannot be pulled: {error}")
-        return
+    pull(MODEL, ModelStore(assets / "models"), lambda _: None)
+    store = neighbours.two_models(assets / "models" / MODEL, assets / "two-models")
     report.say(
         f"{neighbours.AGENTS} agents, two models on two of them each, and a spare agent. {psutil.cpu_count()} cores for "
         f"everything, load {os.getloadavg()[0]:.1f} at the beginning. One pair of agents streams an answer of {neighbours.TOKENS} "
@@ -293,6 +314,7 @@ def real_neighbours(report: Report, rounds: int) -> None:
                 found.append(neighbours.play(group, fails=fails))
             except Exception as error:  # noqa: BLE001 - as in play_all
                 report.say(f"A round could not be played: {error!r}"[:500])
+                report.runs, report.broken = report.runs + 1, report.broken + 1
     report.say(
         "| agent of the other pair | gap p50 ms | p99 ms | longest ms | CPU in use | all cores busy | its own pause s |"
     )
@@ -331,8 +353,16 @@ def real_sections(chosen: Sequence[Scenario]) -> Iterable[tuple[Setting, list[Sc
         yield Setting(f"as {form.title}", OneMachine, form=form), [one for one in chosen if one.name in IN_OTHER_FORMS]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description="Plays every fault that meshinfer must survive, many times.")
+def simulated_sections(chosen: Sequence[Scenario]) -> Iterable[tuple[Form, list[Scenario]]]:
+    yield PIPELINE, list(chosen)
+    for form in (*OTHER_FORMS, MIXED_ENGINES):
+        yield form, [one for one in chosen if one.name in IN_OTHER_FORMS]
+
+
+def options() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="./scripts/chaos", description="Plays every fault that meshinfer must survive, many times."
+    )
     parser.add_argument("--sim-runs", type=int, default=30, help="runs of each scenario in simulation")
     parser.add_argument("--real-runs", type=int, default=5, help="runs of each scenario on real agents")
     parser.add_argument(
@@ -344,73 +374,97 @@ def main() -> int:
     parser.add_argument(
         "--machines", default="", metavar="TITLE", help="only environments of real agents whose title contains this"
     )
+    parser.add_argument("--sample", type=int, metavar="N", help="only so many scenarios, on real agents; no figures")
+    parser.add_argument("--sample-seed", type=int, default=0, metavar="N", help="chooses the sample")
+    parser.add_argument("--restart", action="store_true", help="also play the scenarios that have passed")
     parser.add_argument("--seed", type=int, help="only the run with this seed, with its log")
     parser.add_argument(
         "--logs", action="store_true", help="keep the logs of all real agents, not only after a broken promise"
     )
     parser.add_argument("--no-figures", action="store_true")
     parser.add_argument("--out", type=Path, help="directory for the table; default: build/chaos, and none with --only")
+    return parser
+
+
+def main() -> int:
+    parser = options()
     given = parser.parse_args()
     one = given.seed is not None
     logging.basicConfig(level=logging.INFO if one else logging.ERROR, format="%(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    everything = (*scenarios(), *machine_scenarios())
+    on_agents = (*scenarios(), *machine_scenarios())
+    simulated = (
+        *scenarios(),
+        *memory_scenarios(),
+        *cache_scenarios(),
+        *gap_scenarios(),
+        *disk_scenarios(),
+        *firewall_scenarios(),
+    )
 
-    def is_chosen(scenario: Scenario) -> bool:
-        return not given.only or any(part in scenario.name for part in given.only)
+    def chosen(among: Sequence[Scenario], runs: int) -> list[Scenario]:
+        return [each for each in among if runs > 0 and any(part in each.name for part in given.only or [""])]
 
-    chosen = [
-        scenario
-        for scenario in (
-            *scenarios(),
-            *memory_scenarios(),
-            *cache_scenarios(),
-            *gap_scenarios(),
-            *disk_scenarios(),
-            *firewall_scenarios(),
-        )
-        if is_chosen(scenario)
-    ]
-    report, began = Report(), time.monotonic()
+    sim_seeds, real_seeds = ((given.seed,) if one else range(runs) for runs in (given.sim_runs, given.real_runs))
+    forms = {
+        form: named(f"simulated as {form.title}", playable, sim_seeds)
+        for form, playable in simulated_sections(chosen(simulated, given.sim_runs * (given.sample is None)))
+    }
+    settings = {
+        setting: named(setting.title, playable, real_seeds)
+        for setting, playable in real_sections(chosen(on_agents, given.real_runs))
+        if given.machines in setting.title
+    }
+    if given.sample is not None:
+        names = [name for section in settings.values() for name in section]
+        sample = random.Random(given.sample_seed).sample(names, max(0, min(given.sample, len(names))))
+        settings = {
+            key: {name: each for name, each in section.items() if name in sample} for key, section in settings.items()
+        }
+    planned = {name: each for section in (*forms.values(), *settings.values()) for name, each in section.items()}
+    for part in given.only or [""]:
+        if not any(part in each.name for each in planned.values()):
+            parser.error(f"these options choose no scenario{part and f' whose name contains {part!r}'}")
+    passes = None if one or given.only else Passes(LOG / "passed.json", code_version())
+    if passes:
+        passes.begin(planned, restart=given.restart)
+    figures = not (given.only or given.no_figures or given.sample)
+    report, began = Report(passes), time.monotonic()
     now = datetime.now(UTC)
-    report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC\n")
+    report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC, at {code_version()}\n")
     report.say(f"{platform.platform()}, {psutil.cpu_count()} cores, Python {platform.python_version()}. Made by `{' '.join(['./scripts/chaos', *sys.argv[1:]])}`.")  # fmt: skip
     report.say(
         "The promises are those of `meshinfer_testing/chaos.py`. A pause is the longest time that the first client waited "
         "for a token. 'Clients answered' leaves out those whose origin died."
     )
-    rows: list[Row] = []
     fine = True
-    if given.sim_runs:
-        report.say("\n## Simulated agents, exact engine, virtual time\n")
-        seeds = (given.seed,) if one else range(given.sim_runs)
-        rows += play_all(chosen, seeds, chaos_simulation.play, report)
-        for form in (*OTHER_FORMS, MIXED_ENGINES):
-            if playable := [scenario for scenario in chosen if scenario.name in IN_OTHER_FORMS]:
-                report.say(f"\n### As {form.title}\n")
-                rows += play_all(playable, seeds, partial(chaos_simulation.play, form=form), report)
-        if not (given.only or given.no_figures):
-            report.say("\n## One answer while stages fail: steps a second\n")
-            fine = failing_stages.figure(report.say)
-            fine = poisson(report) and fine
-            unrelated(report)
-    if given.real_runs:
-        seeds = (given.seed,) if one else range(given.real_runs)
-        for setting, playable in real_sections([s for s in everything if is_chosen(s)]):
-            if playable and given.machines in setting.title:
-                report.say(f"\n## Real agents, {setting.title}\n")
-                rows += real(report, setting, playable, seeds, logs=given.logs)
-        if not (given.only or given.no_figures or given.machines):
-            real_neighbours(report, rounds=given.real_runs)
-    runs = sum(len(row.outcomes) + len(row.crashed) for row in rows)
-    broken = sum(bool(outcome.violations) for row in rows for outcome in row.outcomes) + sum(
-        len(r.crashed) for r in rows
-    )
+    for form, section in forms.items():
+        if section:
+            report.say(f"\n## Simulated agents, exact engine, virtual time, as {form.title}\n")
+            play_all(
+                not_passed(section, sim_seeds, report), sim_seeds, partial(chaos_simulation.play, form=form), report
+            )
+    if given.sim_runs and figures:
+        report.say("\n## One answer while stages fail: steps a second\n")
+        fine = failing_stages.figure(report.say)
+        fine = poisson(report) and fine
+        unrelated(report)
+    for setting, section in settings.items():
+        if section:
+            report.say(f"\n## Real agents, {setting.title}\n")
+            if left := not_passed(section, real_seeds, report):
+                real(report, setting, left, real_seeds, logs=given.logs, figures=figures)
+    if given.real_runs and figures and not given.machines:
+        real_neighbours(report, rounds=given.real_runs)
+    runs, broken = report.runs + report.earlier_runs, report.broken
     report.say(f"\n{runs} runs, {runs - broken} with every promise kept, in {(time.monotonic() - began) / 60:.0f} min.")
+    if report.earlier_runs or report.skipped:
+        report.say(f"{report.earlier_runs} of them were played earlier. {report.skipped} scenarios were skipped.")
     if given.out or not (one or given.only):
         print(f"  the table: {report.write(given.out or LOG, f'{now:%Y-%m-%d}-chaos')}", file=sys.stderr, flush=True)
-    print(json.dumps({"runs": runs, "broken": broken}))
-    return 0 if fine and not broken else 1
+    print(json.dumps({"runs": runs, "broken": broken, "skipped": report.skipped}))
+    may_skip = os.environ.get("CI", "").lower() not in {"true", "1"}
+    return 0 if fine and runs and not broken and (may_skip or not report.skipped) else 1
 
 
 if __name__ == "__main__":
@@ -419,4 +473,6 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
-        sys.exit("Interrupted.")
+        sys.exit("Interrupted. The same command resumes.")
+    except MeshinferError as error:  # the small model cannot be pulled
+        sys.exit(str(error))

@@ -1,4 +1,4 @@
-"""Runs all tests that CI leaves out, in parts. A part that has passed is not repeated until all have."""
+"""Runs all tests that CI leaves out, in parts. A part that has passed with the same code is not repeated until all have."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import argparse
 import subprocess
 import sys
 from collections.abc import Mapping
-from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
-PASSED = ROOT / "build" / "slow-tests-passed.txt"
+from scripts.passes import ROOT, Passes, code_version
+
+PASSED = ROOT / "build" / "slow-tests-passed.json"
 NO_TESTS = 5
 """pytest's exit code for a part without slow tests."""
 _OPTIONS = ("-rfEs", "--hypothesis-profile=full")
@@ -38,7 +38,8 @@ def all_parts() -> dict[str, list[str]]:
         "tests/properties": ["scripts/test", "-m", "hypothesis and not slow", *_OPTIONS],
         "wine/mixed": ["scripts/test-windows", "--mixed"],
         **{f"wine/tests/{name}": _under_wine(patterns) for name, patterns in WINE_PARTS.items()},
-        "chaos": ["scripts/chaos"],
+        "chaos/simulated": ["scripts/chaos", "--real-runs", "0"],
+        "chaos/real": ["scripts/chaos", "--sim-runs", "0", "--real-runs", "1"],
     }
 
 
@@ -50,27 +51,18 @@ def _under_wine(patterns: str) -> list[str]:
     return ["scripts/test-windows", "-n1", "--timeout=1200", "-m", "windows or not slow", *paths]
 
 
-def passed_parts(record: Path) -> set[str]:
-    return set(record.read_text(encoding="utf-8").split()) if record.exists() else set()
-
-
-def write_passed(record: Path, names: set[str]) -> None:
-    record.parent.mkdir(exist_ok=True)
-    record.write_text("\n".join(sorted(names)), encoding="utf-8")
-
-
-def run(parts: Mapping[str, list[str]], record: Path, *, restart: bool = False) -> list[str]:
-    """Run the parts that `record` lacks, or all of them if it lacks none. Returns those that failed."""
-    passed = passed_parts(record)
-    if restart or passed >= parts.keys():
-        passed -= parts.keys()
-        write_passed(record, passed)
+def run(parts: Mapping[str, list[str]], passes: Passes, *, restart: bool = False) -> list[str]:
+    """Run the parts that have not passed with this code, or all of them if all have. Returns those that failed."""
+    passes.begin(parts, restart=restart)
+    failed: list[str] = []
     for number, (name, command) in enumerate(parts.items(), 1):
-        print(f"== {number}/{len(parts)} {name}{': passed earlier' if name in passed else ''}", flush=True)
-        if name not in passed and subprocess.call(command, cwd=ROOT) in {0, NO_TESTS}:
-            passed.add(name)
-            write_passed(record, passed)
-    return [name for name in parts if name not in passed]
+        print(f"== {number}/{len(parts)} {name}{f': passed at {passes.code}' if name in passes else ''}", flush=True)
+        if name not in passes:
+            if subprocess.call(command, cwd=ROOT) in {0, NO_TESTS}:
+                passes.add(name)
+            else:
+                failed.append(name)
+    return failed
 
 
 def main() -> None:
@@ -82,13 +74,17 @@ def main() -> None:
     parts = {name: command for name, command in all_parts().items() if name.startswith(tuple(options.names))}
     if unknown := [start for start in options.names if not any(name.startswith(start) for name in parts)]:
         parser.error(f"no part begins with {unknown[0]}. --list shows the parts.")
+    passes = Passes(PASSED, code_version())
     if options.list:
-        passed = passed_parts(PASSED)
-        print("\n".join(f"{'passed' if name in passed else 'to do':8}{name}" for name in parts))
-    elif failed := run(parts, PASSED, restart=options.restart):
-        sys.exit(f"Failed: {' '.join(failed)}\nThe same command repeats only these parts.")
+        for name in parts:
+            at = passes.passed_at(name)
+            print(f"{'passed' if name in passes else 'to do':8}{name}{at and f' (passed at {at})'}")
+    elif failed := run(parts, passes, restart=options.restart):
+        sys.exit(f"Failed: {' '.join(failed)}\nWith the same code, the same command repeats only these parts.")
+    elif code_version() != passes.code:
+        sys.exit(f"The code has changed since {passes.code}, during the run. Run it again.")
     else:
-        print("All parts have passed.")
+        print(f"{len(parts)} of {len(all_parts())} parts were chosen, and have passed at {passes.code or 'this code'}.")
 
 
 if __name__ == "__main__":

@@ -22,13 +22,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-          cache: pip
-          cache-dependency-path: requirements-dev.txt
       - uses: actions/cache@v4 # llama.cpp, which takes minutes to compile
         with:
           path: ~/.cache/meshinfer/llama-cpp-python-*
           key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
-      - run: ./scripts/test --version # makes the environment, with this user's caches
+      - uses: mamba-org/setup-micromamba@v2 # for the tests under Wine
+      - run: ./scripts/test --collect-only >/dev/null # makes the environment, with this user's caches
       - run: sudo -E env "PATH=$PATH" .ci/run # network namespaces need root
 
   macos:
@@ -43,12 +42,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-          cache: pip
-          cache-dependency-path: requirements-dev.txt
-      - uses: actions/cache@v4 # llama.cpp, which takes minutes to compile
-        with:
-          path: ~/Library/Caches/meshinfer/llama-cpp-python-*
-          key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
       - run: ./scripts/test --quick
       - name: Self-test
         if: ${{ !cancelled() }} # its report helps most when the tests have failed
@@ -75,13 +68,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-          cache: pip
-          cache-dependency-path: requirements-dev.txt
       - name: Make the environment
         run: |
           python -m venv .venv
-          .venv/Scripts/python -m pip install --require-hashes --no-deps -r requirements-dev.txt
-          .venv/Scripts/python -m pip install -e ".[dev]"
+          .venv/Scripts/python -I meshinfer/system/locked_install.py --lock requirements-dev.txt --editable .
           .venv/Scripts/python -m meshinfer engine install --backend cpu
       - name: Quick tests
         if: matrix.tier == 'quick'

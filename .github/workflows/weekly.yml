@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        parts: [tests, wine/mixed, wine/tests, chaos]
+        parts: [tests, wine/mixed, wine/tests, chaos/simulated, chaos/real]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
