@@ -2,7 +2,8 @@
 # The checkout's own virtual environment: made when it is missing, completed when it is behind.
 #
 # Sourced by demo, test and check, which call `environment runtime` or `environment dev` and then
-# use "$PYTHON". Plain POSIX sh: it must run on a machine that has Python and nothing of ours.
+# use "$PYTHON". They ask separately for what takes minutes: `provide_kernels`, `provide_llama`, `provide_browser`.
+# Plain POSIX sh: it must run on a machine that has Python and nothing of ours.
 #
 # A stamp in the environment names what it was made from (this folder, the Python, the requirements),
 # so that a second run costs one comparison and not a conversation with a package index. The machine's
@@ -171,13 +172,15 @@ _check_mac() {
 }
 
 # The tests of the page need a Chromium. Without one they are skipped.
-_prepare_browser() {
+provide_browser() {
     for program in chromium chromium-browser google-chrome google-chrome-stable; do
         if command -v "$program" >/dev/null 2>&1; then return; fi
     done
     if [ "$system" = Linux ]; then
+        log=$(mktemp) || return 1
         _install_system "Chromium (for the tests of the page)" "chromium fonts-dejavu-core" chromium chromium ||
             say "Going on without it."
+        rm -f "$log"
     fi
 }
 
@@ -195,7 +198,7 @@ _default_venv() {
 
 _stamp_text() {
     # __init__.py has the version, which the installation records.
-    sources=$(cd "$root" && cat pyproject.toml requirements-dev.txt meshinfer/__init__.py | cksum)
+    sources=$(cd "$root" && cat pyproject.toml requirements-dev.txt meshinfer/system/requirements.txt meshinfer/__init__.py | cksum)
     printf '%s %s %s\n' "$root" "$("$PYTHON" -V 2>&1)" "$sources"
 }
 
@@ -227,17 +230,32 @@ _is_current() {
 
 # usage: _install runtime|dev
 _install() {
-    if [ "$1" = runtime ]; then
-        _pip install -e "$root" --prefer-binary # an older wheel, if the newest release would need a compiler
-    else
-        _pip install --require-hashes --no-deps -r "$root/requirements-dev.txt" && _pip install -e "${root}[dev]"
-    fi
+    if [ "$1" = dev ]; then lock=requirements-dev.txt; else lock=meshinfer/system/requirements.txt; fi
+    "$PYTHON" -I "$root/meshinfer/system/locked_install.py" --lock "$root/$lock" --editable "$root"
 }
 
 # A GPU that fails must not end the installation: the agent then takes the CPU, and says why.
-_prepare_engine() {
-    "$PYTHON" -P -c 'import meshinfer.transport.libp2p' || return 1
-    "$PYTHON" -P -m meshinfer.runner accelerator || CUDA_VISIBLE_DEVICES='' "$PYTHON" -P -m meshinfer.runner accelerator
+# uv writes no bytecode. These imports write that of the modules in use, which are a tenth of all.
+_load_libraries() (
+    unset PYTHONDONTWRITEBYTECODE
+    export MESHINFER_KERNELS=off
+    "$PYTHON" -P -c 'import meshinfer.transport.libp2p, meshinfer.agent, meshinfer.cli.app, meshinfer.text.model' &
+    "$PYTHON" -P -m meshinfer.runner accelerator || CUDA_VISIBLE_DEVICES='' "$PYTHON" -P -m meshinfer.runner accelerator || exit 1
+    wait $!
+)
+
+# Compiles the CPU kernels if this machine lacks them. Without them, everything still works.
+provide_kernels() {
+    "$PYTHON" -P -m meshinfer.engine.mlx.cpu || :
+}
+
+# Installs llama.cpp from a prebuilt wheel, or compiles it if there is none. Either stays in meshinfer's cache directory.
+# CI always takes the source package, whose hash is pinned.
+provide_llama() {
+    if "$PYTHON" -P -c 'from meshinfer.models.formats.extras import *; raise SystemExit(LLAMA not in installed_extras())'; then
+        return
+    fi
+    "$PYTHON" -P -m meshinfer engine install ${CI:+--compile} --backend cpu --home "$venv/no-agent" >&2
 }
 
 # For scripts that need only uv.   →   uv is the one on the PATH, or one from the package index in build/uv
@@ -278,24 +296,15 @@ environment() {
         fi
         if [ -L "$root/.venv" ] || [ ! -e "$root/.venv" ]; then ln -sfn "$venv" "$root/.venv"; fi
     fi
-    say "Installing meshinfer and what it needs (the first time takes a minute or two)"
+    say "Installing meshinfer and what it needs"
     rm -rf "$root/meshinfer.egg-info" # of an earlier version: Python would read old requirements there
-    if ! _install "$1" >"$log" 2>&1; then
-        tail -n 40 "$log" >&2
-        say "pip could not install everything; its last messages are above. Start again once the cause is gone:"
-        say "what is already there is kept."
-        return 1
-    fi
-    if [ "$1" = dev ]; then _prepare_browser; fi
-    # Compiles the CPU kernels, once; what computes here is told by `meshinfer up`.
-    say "Preparing the engine (the first time takes half a minute)"
-    if ! _prepare_engine >"$log" 2>&1; then
+    _install "$1" || return 1
+    say "Checking that the libraries load (about ten seconds)"
+    if ! _load_libraries >"$log" 2>&1; then
         tail -n 20 "$log" >&2
         return 1
     fi
     if [ -d "$replaced" ]; then "$PYTHON" -P -m meshinfer.cli.replaced_environment "$replaced" && rm -rf "$replaced"; fi
-    # From the source package, so that all machines test one build. The wheel stays in meshinfer's cache directory.
-    if [ "$1" = dev ]; then "$PYTHON" -P -m meshinfer engine install --compile --backend cpu --home "$venv/no-agent" >&2 || return 1; fi
     _stamp_text >"$venv/.meshinfer-$1"
     rm -f "$log"
 }

@@ -6,33 +6,19 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 from typing import NamedTuple
 
 from meshinfer_testing.wine import adopting_orphans, wait_reaping, wine_session
+from scripts.test_needs import needs_of
 from scripts.windows.environment import ROOT, make
 
 QUICK = ROOT / "tests" / "quick-windows.txt"
 MIXED = "tests/e2e/test_wine_and_linux.py"
 """Runs on Linux, and starts its Windows agents under Wine."""
-_USES_LLAMA = re.compile(r'llama_cpp|llama_binding|\.llama\b|"llama"|model_store')
 
 
 def quick_tests() -> list[str]:
     return re.sub(r"#.*", "", QUICK.read_text(encoding="utf-8")).split()
-
-
-def paths_in(arguments: list[str]) -> list[Path]:
-    """The tests' files and directories among pytest's arguments."""
-    paths = [ROOT / argument.partition("::")[0] for argument in arguments]
-    return [path for path in paths if path.is_relative_to(ROOT / "tests") and path.exists()]
-
-
-def needs_llama(arguments: list[str]) -> bool:
-    """Whether a selected test may run llama.cpp."""
-    paths = paths_in(arguments) or [ROOT / "tests"]
-    files = (file for path in paths for file in (path.rglob("*.py") if path.is_dir() else [path]))
-    return any(_USES_LLAMA.search(file.read_text(encoding="utf-8")) for file in files)
 
 
 class Plan(NamedTuple):
@@ -56,7 +42,7 @@ def plan_for(arguments: list[str]) -> Plan:
         case ["--python", *more]:
             return Plan(more)
         case _:
-            return Plan(["-m", "pytest", *arguments], with_llama=needs_llama(arguments))
+            return Plan(["-m", "pytest", *arguments], with_llama="llama" in needs_of(arguments))
 
 
 def main(plan: Plan) -> int:

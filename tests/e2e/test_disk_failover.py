@@ -1,5 +1,6 @@
 """Two real agents serve a mixture of experts that needs both. One is killed, and the other goes on from its disk."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import json

@@ -1,5 +1,6 @@
 """Tiny models with M-RoPE or bidirectional images on real agents: the same response whole, split, and after a failover."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 from pathlib import Path

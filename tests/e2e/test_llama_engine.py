@@ -1,5 +1,6 @@
 """SmolLM2's GGUF file on real agents with llama.cpp: the greedy text of llama.cpp alone, split, across a kill, and mixed with MLX."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import json

@@ -1,5 +1,6 @@
 """Models that the real Ollama has converted give its tokens and log-probabilities, whole and split, on both engines."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import os

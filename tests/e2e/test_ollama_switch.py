@@ -1,5 +1,6 @@
 """A user switches from the real Ollama: its command against agents, and its prompts against ours."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import re

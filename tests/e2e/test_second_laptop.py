@@ -1,5 +1,6 @@
 """Two real agents on an emulated Wi-Fi, one behind a firewall, and a model that fits either. No flags ask for help."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import json

@@ -1,5 +1,6 @@
 """Two real agents on an emulated Wi-Fi serve a model that needs both, and one is away for a while."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import subprocess

@@ -22,7 +22,7 @@ $2" ;;
     *replaced_environment*) cp -R "$4" "${0%/*}/../restored" ;;
     *platform.machine*) echo MACHINE ;;
     "-m venv --clear "*) rm -rf "$4" && mkdir -p "$4/bin" "$4/lib" && cp "$0" "$4/bin/python" ;;
-    *" install -e "*)
+    *locked_install*)
         [ -z "${OFFLINE:-}" ] || exit 1
         mkdir -p "$CHECKOUT/meshinfer/_vendor/libp2p" "$CHECKOUT/meshinfer/api/web/vendor"
         touch "$CHECKOUT/meshinfer/api/web/vendor/preact.js" "${0%/*}/../meshinfer.pth" ;;
@@ -54,8 +54,13 @@ class Mac:
         (self.checkout / "scripts" / "run").write_text(
             'set -eu\n. "$(dirname -- "$0")/_environment.sh"\nenvironment runtime || exit 1\necho "$PYTHON"\n'
         )
-        (self.checkout / "meshinfer").mkdir()
-        for name in ("pyproject.toml", "requirements-dev.txt", "meshinfer/__init__.py"):
+        (self.checkout / "meshinfer" / "system").mkdir(parents=True)
+        for name in (
+            "pyproject.toml",
+            "requirements-dev.txt",
+            "meshinfer/system/requirements.txt",
+            "meshinfer/__init__.py",
+        ):
             (self.checkout / name).touch()
         for tool in TOOLS:
             (self.programs / tool).symlink_to(str(shutil.which(tool)))

@@ -11,6 +11,7 @@ import pytest
 INSTALL = Path(__file__).parents[2] / "scripts" / "install"
 ENVIRONMENT = """
 say() { printf '%s\\n' "$*" >&2; }
+provide_kernels() { say kernels now; }
 environment() { PYTHON=$(dirname -- "$0")/../.venv/bin/python; }
 """
 SYSTEM = "/usr/bin:/bin"
@@ -82,3 +83,12 @@ def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: 
     installed = machine.run("env", "CUDA_VISIBLE_DEVICES=", machine.checkout / "scripts" / "install")
     assert installed.returncode == 0
     assert "cuda" not in installed.stderr
+
+
+@pytest.mark.parametrize("agent_runs", [False, True])
+def test_only_an_update_of_a_running_agent_waits_for_the_kernels(machine: Machine, agent_runs: bool) -> None:
+    machine.python.write_text('#!/bin/sh\ncase "$*" in *--check) exit 1 ;; esac\n')
+    machine.python.with_name("meshinfer").write_text(f'#!/bin/sh\n[ "$1" != status ] || exit {int(not agent_runs)}\n')
+    shutil.copy(machine.python, machine.home / "g++")
+    errors = machine.run(machine.checkout / "scripts" / "install", path=f"{SYSTEM}:{machine.home}").stderr
+    assert ("kernels now" in errors, "in the background" in errors) == (agent_runs, not agent_runs)

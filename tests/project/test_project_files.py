@@ -14,7 +14,9 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 import meshinfer
+from meshinfer.system.locked_install import LOCK
 from scripts.check_wheels import PYTHONS, requirement_sets
+from scripts.test_needs import needs_of
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,6 +38,26 @@ def test_the_lock_file_satisfies_every_requirement() -> None:
         locked = _applying(lock, system, python)
         for name, wanted in _applying(lines, system, python).items():
             assert any(pin.version in wanted for pin in locked.get(name, ())), f"{name}{wanted}: run ./scripts/lock"
+
+
+def test_users_get_the_locked_versions_that_are_tested() -> None:
+    needed = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["dependencies"]
+    for_users, tested = (
+        re.findall(r"(?m)^(\w.*) \\$", LOCK.read_text(encoding="utf-8")),
+        requirement_sets()["lock file"],
+    )
+    for system, python in itertools.product(("darwin", "linux", "win32"), PYTHONS):
+        locked = _applying(for_users, system, python)
+        assert locked.items() <= _applying(tested, system, python).items(), "run ./scripts/lock"
+        assert locked.keys() >= {"uv", *_applying(needed, system, python)}, "run ./scripts/lock"
+
+
+def test_the_quick_tests_and_those_of_the_planner_need_no_llama_cpp() -> None:
+    quick = re.sub(r"#.*", "", (ROOT / "tests" / "quick.txt").read_text(encoding="utf-8")).split()
+    assert (needs_of(quick), needs_of(["tests/planning", "-k", "llama"])) == (["kernels"], [])
+    assert needs_of(["-n", "3"]) == ["kernels", "llama", "browser"]
+    for file in ("tests/pipeline/test_mtp.py::test_a", "tests/e2e/test_llama_engine.py"):
+        assert needs_of([file]) == ["kernels", "llama"]
 
 
 def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:

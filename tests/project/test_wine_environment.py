@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scripts.windows.__main__ import QUICK, paths_in, plan_for, quick_tests
+from scripts.windows.__main__ import QUICK, plan_for, quick_tests
 from scripts.windows.environment import locked, needed
 
 LOCK = """# a comment
@@ -52,4 +52,4 @@ def test_llama_cpp_is_compiled_only_for_tests_that_may_use_it(arguments: list[st
 
 
 def test_the_quick_tests_exist() -> None:
-    assert len(paths_in(quick_tests())) == len(quick_tests()) > 0, QUICK
+    assert {(QUICK.parents[1] / each.partition("::")[0]).exists() for each in quick_tests()} == {True}

@@ -1,5 +1,6 @@
 """Models that release 0.4.0 took from the real Ollama become what a pull stores today, without their source."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import os

@@ -1,5 +1,6 @@
 """Programs written against a release: every public name of it can be imported. `scripts/public_names.py` records them."""
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import json

@@ -4,6 +4,7 @@ It has settings, a remembered load, a GGUF file as it is, and the prefix cache o
 `tests/api/web/test_released_chats.py` opens what the page of that release has stored.
 """
 
+# Needs llama.cpp.
 from __future__ import annotations
 
 import json

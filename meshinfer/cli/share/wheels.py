@@ -101,6 +101,8 @@ def pack(distribution: metadata.Distribution, directory: Path) -> Path:
     with zipfile.ZipFile(wheel, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
         for path, content in contents.items():
             archive.writestr(path, content)
+            if path.startswith(f"{stem}.data/scripts/"):  # pip takes the mode from the archive
+                archive.getinfo(path).external_attr = 0o100755 << 16
     return wheel
 
 

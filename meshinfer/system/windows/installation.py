@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zipfile
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -60,12 +61,8 @@ class Installation:
             os.environ.update(PIP_NO_INDEX="1", PIP_FIND_LINKS=scratch.as_uri(), PIP_NO_CACHE_DIR="1")
         with self._agent_stopped():
             self._make_environment()
-            say(f"Installing meshinfer and what it needs in {self._environment}. This takes a few minutes.")
-            if Path(source).is_dir() and not is_shared:
-                self._pip("wheel", "--no-deps", "--wheel-dir", scratch, source)
-            wheel = next(scratch.glob("meshinfer-*.whl"), source)
-            self._pip("install", "--prefer-binary", wheel)
-            self._pip("install", "--force-reinstall", "--no-deps", wheel)  # the same version can have other files
+            say(f"Installing meshinfer and what it needs in {self._environment}")
+            self._install_packages(next(scratch.glob("meshinfer-*.whl"), Path(source)), scratch)
             self._provide_cpp_runtime(may_download=not is_shared)
             if not _succeeds(self._python, "-P", "-c", "import meshinfer.transport.libp2p"):
                 sys.exit("A library does not load (see above).")
@@ -122,9 +119,15 @@ class Installation:
         if self._replaced.exists() and _succeeds(*restore):
             shutil.rmtree(self._replaced, ignore_errors=True)
 
-    def _pip(self, *arguments: str | Path) -> None:
-        if not _succeeds(self._python, "-P", "-m", "pip", "--disable-pip-version-check", "--quiet", *arguments):
-            sys.exit("pip could not install everything; its messages are above. Run this again once the cause is gone.")
+    def _install_packages(self, project: Path, scratch: Path) -> None:
+        """A clone and a wheel both have the program that installs them."""
+        program, root = "meshinfer/system/locked_install.py", project
+        if not project.is_dir():
+            root = scratch / "unpacked"
+            with zipfile.ZipFile(project) as wheel:
+                wheel.extractall(root, [program, "meshinfer/system/requirements.txt"])
+        if not _succeeds(self._python, "-I", root / program, project):
+            sys.exit(1)
 
     def _provide_cpp_runtime(self, *, may_download: bool) -> None:
         """The engines need Microsoft's C++ runtime. Most machines have it from another program."""
@@ -228,7 +231,7 @@ def main() -> None:
     try:
         with tempfile.TemporaryDirectory(prefix="meshinfer-", ignore_cleanup_errors=True) as scratch:
             Installation(Path(directory).absolute()).install(source, Path(scratch))
-    except OSError as error:
+    except (OSError, KeyError, zipfile.BadZipFile) as error:  # the last two: a damaged wheel, or an older release's
         sys.exit(f"meshinfer cannot be installed: {error}")
     except KeyboardInterrupt:
         sys.exit("Interrupted. Run this again to complete the installation.")

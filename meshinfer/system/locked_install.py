@@ -1,0 +1,156 @@
+"""Installs meshinfer and its locked dependencies. The installers run this file in an environment that has only pip.
+
+    python -I locked_install.py [--lock FILE] [--editable] PROJECT
+
+It takes the first way that works:
+
+    uv, locked versions     uv reads no configuration of pip, so it gets pip's index, certificates and proxy from here
+    pip, locked versions
+    pip, version ranges     offline, or if the index or the user's constraints exclude a locked version
+
+A package with a wrong hash ends the installation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+LOCK = Path(__file__).with_name("requirements.txt")
+
+_PIP = (sys.executable, "-I", "-m", "pip", "--disable-pip-version-check", "install")
+_UV = (sys.executable, "-I", "-m", "uv", "--no-config", "pip", "install", "--python", sys.executable)
+_LOCKED = ("--require-hashes", "--no-deps", "--requirement")
+_ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
+_UV_ENTRY = re.compile(r"^uv==(\S+).*(\n +--hash.*)*", re.MULTILINE)
+_UNAVAILABLE = re.compile(r"No matching distribution|ResolutionImpossible")
+"""pip's errors for a version that it cannot get."""
+
+
+def install(project: list[str], lock: Path) -> bool:
+    """Returns whether it worked. `project` has the installers' arguments for meshinfer itself."""
+    options, text = _pip_options(), lock.read_text(encoding="utf-8")
+    if not (options and options.no_index):
+        if options and _uv_can_follow(options) and _has_uv(text) and _with_uv(project, lock, options):
+            return True
+        _say("Installing with pip, which takes a few minutes")
+        if not (errors := _pip_locked(_UV_ENTRY.sub("", text))):
+            return not _pip("--no-deps", "--force-reinstall", *project)
+        if not _UNAVAILABLE.search(errors):
+            return False
+        _say("A locked version is not available, so pip chooses the versions")
+    if _pip("--prefer-binary", *project):  # an older wheel, if the newest release would need a compiler
+        return False
+    # pip skips a wheel whose version is installed, but that version can have other files.
+    return not (project[-1].endswith(".whl") and _pip("--no-deps", "--force-reinstall", *project))
+
+
+def _pip_options() -> Any:
+    """Pip's settings, from all its files and variables. None if this pip has other internals."""
+    try:
+        return importlib.import_module("pip._internal.commands").create_command("install").parse_args([])[0]
+    except (ImportError, AttributeError, TypeError):
+        return None
+
+
+def _uv_can_follow(options: Any) -> bool:
+    return not (options.format_control.no_binary or getattr(options, "uploaded_prior_to", None))
+
+
+def _has_uv(lock: str) -> bool:
+    """Install the locked uv, if it is missing."""
+    if (entry := _UV_ENTRY.search(lock)) is None:
+        return False
+    with suppress(metadata.PackageNotFoundError):
+        if metadata.version("uv") == entry[1]:
+            return True
+    _say(f"Fetching uv {entry[1]}")
+    return not _pip_locked(entry[0], "--quiet", "--only-binary", "uv")
+
+
+def _with_uv(project: list[str], lock: Path, options: Any) -> bool:
+    shared = [f"--find-links={each}" for each in _existing(options.find_links)]
+    shared += [f"--constraints={each}" for each in options.constraints]
+    steps = ([*_LOCKED, str(lock)], ["--no-deps", "--reinstall-package", "meshinfer", *project])
+    variables = _uv_variables(options)
+    return all(subprocess.call([*_UV, *shared, *step], env=variables, stdout=2) == 0 for step in steps)
+
+
+def _uv_variables(options: Any) -> dict[str, str]:
+    """This process's environment, with pip's settings. Unlike arguments, variables hide passwords from other users."""
+    is_directory = options.cert and Path(options.cert).is_dir()
+    bundle = os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE")
+    settings = {
+        "UV_DEFAULT_INDEX": options.index_url != "https://pypi.org/simple" and options.index_url,
+        "UV_EXTRA_INDEX_URL": " ".join(_existing(options.extra_index_urls)),
+        "UV_INDEX_STRATEGY": "unsafe-best-match",  # as pip: an extra index hides no version of another
+        "UV_INSECURE_HOST": " ".join(options.trusted_hosts),
+        "UV_SYSTEM_CERTS": "1",
+        "SSL_CERT_DIR" if is_directory else "SSL_CERT_FILE": options.cert or bundle,
+        "SSL_CLIENT_CERT": options.client_cert,
+        "UV_HTTP_TIMEOUT": options.timeout > 30 and str(int(options.timeout)),  # uv's default is 30 s
+        "UV_NO_CACHE": not options.cache_dir and "1",
+    }
+    inherited = dict(os.environ)
+    if options.proxy:  # pip then ignores the variables
+        inherited = {name: value for name, value in inherited.items() if not name.lower().endswith("_proxy")}
+        settings |= dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), options.proxy)
+    return inherited | {name: value for name, value in settings.items() if value}
+
+
+def _existing(places: list[str]) -> list[str]:
+    """Pip ignores a missing directory, and uv fails."""
+    paths = (url2pathname(urlsplit(each).path) if each.startswith("file:") else each for each in places)
+    return [each for each, path in zip(places, paths, strict=True) if "://" in path or Path(path).exists()]
+
+
+def _pip_locked(entries: str, *arguments: str) -> str:
+    """As `_pip`, for these entries of a lock file."""
+    with tempfile.TemporaryDirectory() as scratch:
+        (file := Path(scratch, "requirements.txt")).write_text(entries, encoding="utf-8")
+        return _pip(*arguments, *_LOCKED, str(file))
+
+
+def _pip(*arguments: str) -> str:
+    """Run pip with its progress and its questions for a login. Returns its errors if it fails."""
+    with subprocess.Popen([*_PIP, *arguments], stdout=2, stderr=subprocess.PIPE, text=True, errors="replace") as pip:
+        errors = ""
+        for line in pip.stderr or ():
+            _say(line.rstrip())
+            errors += line
+    return (errors or "no message") if pip.returncode else ""
+
+
+def _say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)  # noqa: T201
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("project", help="a clone or a wheel")
+    parser.add_argument("--editable", action="store_true")
+    parser.add_argument("--lock", type=Path, default=LOCK)
+    given = parser.parse_args()
+    for name in _ELSEWHERE:
+        os.environ.pop(name, None)
+    os.environ["PIP_USER"] = "0"
+    try:
+        if not install([*["--editable"] * given.editable, given.project], given.lock):
+            sys.exit("The installation failed; see above. Run it again once the cause is gone: finished packages stay.")
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+if __name__ == "__main__":
+    main()
