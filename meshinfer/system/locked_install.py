@@ -31,7 +31,6 @@ LOCK = Path(__file__).with_name("requirements.txt")
 
 _PIP = (sys.executable, "-I", "-m", "pip", "--disable-pip-version-check", "install")
 _UV = (sys.executable, "-I", "-m", "uv", "--no-config", "pip", "install", "--python", sys.executable)
-_LOCKED = ("--require-hashes", "--no-deps", "--requirement")
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _UV_ENTRY = re.compile(r"^uv==(\S+).*(\n +--hash.*)*", re.MULTILINE)
 _UNAVAILABLE = re.compile(r"No matching distribution|ResolutionImpossible")
@@ -82,9 +81,10 @@ def _has_uv(lock: str) -> bool:
 def _with_uv(project: list[str], lock: Path, options: Any) -> bool:
     shared = [f"--find-links={each}" for each in _existing(options.find_links)]
     shared += [f"--constraints={each}" for each in options.constraints]
-    steps = ([*_LOCKED, str(lock)], ["--no-deps", "--reinstall-package", "meshinfer", *project])
+    # uv verifies the hashes without --require-hashes, with which it would refuse a range among the constraints.
+    steps = (["--requirement", str(lock)], ["--reinstall-package", "meshinfer", *project])
     variables = _uv_variables(options)
-    return all(subprocess.call([*_UV, *shared, *step], env=variables, stdout=2) == 0 for step in steps)
+    return all(subprocess.call([*_UV, "--no-deps", *shared, *step], env=variables, stdout=2) == 0 for step in steps)
 
 
 def _uv_variables(options: Any) -> dict[str, str]:
@@ -119,7 +119,7 @@ def _pip_locked(entries: str, *arguments: str) -> str:
     """As `_pip`, for these entries of a lock file."""
     with tempfile.TemporaryDirectory() as scratch:
         (file := Path(scratch, "requirements.txt")).write_text(entries, encoding="utf-8")
-        return _pip(*arguments, *_LOCKED, str(file))
+        return _pip(*arguments, "--require-hashes", "--no-deps", "--requirement", str(file))
 
 
 def _pip(*arguments: str) -> str:

@@ -70,7 +70,9 @@ class Laptop:
 
     def install(self, settings: str) -> tuple[int, dict[str, str]]:
         """The exit code, and the version and the installer of each package."""
-        (self.root / "pip.conf").write_text(f"[global]\nretries = 0\nextra-index-url =\nfind-links =\n{settings}")
+        (self.root / "limits.txt").write_text("library<3\nother<1")
+        usual = f"retries = 0\nextra-index-url =\nfind-links =\nconstraint = {self.root / 'limits.txt'}"
+        (self.root / "pip.conf").write_text(f"[global]\n{usual}\n{settings}")
         variables = {"HOME": str(self.root), "PIP_CONFIG_FILE": str(self.root / "pip.conf"), "PATH": os.defpath}
         project = write_wheel(self.root, "meshinfer", "9", "Requires-Dist: library\n")
         command = [
