@@ -246,7 +246,7 @@ def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"
                 )
-            begun = [line for line in _log(home).splitlines() if line.startswith("starting: ")] if process else []
+            begun = re.findall(r"starting: .*", _log(home)) if process else []
             steps.tell(begun[-1] if begun else "starting the agent …")
             time.sleep(_POLL_SECONDS)
     return url

@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 ENGINE_ANSWER_SECONDS = 600.0
 """Time limit for a fresh process to import MLX: 2 s, longer from a cold disk or on a busy machine. The first one on a Linux machine
-without a GPU also compiles the CPU kernels, which takes half a minute on two free cores."""
+without a GPU also compiles the CPU kernels, which takes about a minute on two free cores."""
 KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "mlx" / "cpu"
 _NOTICE_SECONDS = 5.0
 _KERNEL_RETRY_SECONDS = 600.0
@@ -255,7 +255,8 @@ async def _ask_engine() -> EngineFacts:
 
 async def _log_why_it_takes_long() -> None:
     await trio.sleep(_NOTICE_SECONDS)
-    log.info("preparing the engine for this machine; this takes about half a minute, once")
+    # The command that has started this agent shows such lines.
+    log.info("starting: preparing the engine for this machine, once; this can take a minute or two …")
 
 
 def _facts_from(answer: dict[str, Any]) -> EngineFacts:
