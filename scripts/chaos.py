@@ -458,8 +458,10 @@ def main() -> int:
         real_neighbours(report, rounds=given.real_runs)
     runs, broken = report.runs + report.earlier_runs, report.broken
     report.say(f"\n{runs} runs, {runs - broken} with every promise kept, in {(time.monotonic() - began) / 60:.0f} min.")
-    if report.earlier_runs or report.skipped:
-        report.say(f"{report.earlier_runs} of them were played earlier. {report.skipped} scenarios were skipped.")
+    if report.earlier_runs:
+        report.say(f"{report.earlier_runs} of them were played earlier.")
+    if report.skipped:
+        report.say(f"{report.skipped} scenarios were skipped.")
     if given.out or not (one or given.only):
         print(f"  the table: {report.write(given.out or LOG, f'{now:%Y-%m-%d}-chaos')}", file=sys.stderr, flush=True)
     print(json.dumps({"runs": runs, "broken": broken, "skipped": report.skipped}))

@@ -52,7 +52,7 @@ def read_agent(agent: RunningAgent) -> Reading:
         runners=len(state["runners"]),
         seats=sum(seat["state"] in {"loading", "linking", "ready", "cut"} for seat in seats),
         files=_files(agent.process.pid),
-        runner_files=tuple(_files(runner["pid"]) for runner in state["runners"]),
+        runner_files=tuple(_runner_files(runner["pid"]) for runner in state["runners"]),
         cache_bytes=sum(runner["cache_bytes"] for runner in state["runners"]),
         kept_bytes=sum(runner["kept_bytes"] for runner in state["runners"]),
         children=len(agent.runners()),
@@ -164,6 +164,15 @@ def _files(pid: int) -> int:
         return psutil.Process(pid).num_fds()
     except psutil.Error:
         return 0
+
+
+def _runner_files(pid: int) -> int:
+    """As `_files`, without those of the prefix cache's index. Its writer and its reader open five, at their first use."""
+    try:
+        of_index = sum("index.sqlite" in file.path for file in psutil.Process(pid).open_files())
+    except psutil.Error:
+        return 0
+    return _files(pid) - min(of_index, 5)
 
 
 def _gauge(agent: RunningAgent, name: str) -> int:

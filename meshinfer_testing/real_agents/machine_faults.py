@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -29,7 +30,7 @@ GROUP_BYTES = 16 * 1024**2
 GLUTTON_SECONDS = 10.0
 _GLUTTON = "held = [bytearray(1 << 20) for _ in range(256)]"
 _FIRST_TO_GO = 1000
-_SEIZE, _INTERRUPT, _DETACH = 0x4206, 0x4207, 17
+_SEIZE, _INTERRUPT, _CONTINUE, _DETACH = 0x4206, 0x4207, 7, 17
 """Requests of ptrace(2)."""
 _ALL_THREADS = 0x40000000
 """__WALL of waitpid(2), to wait for a thread instead of a process."""
@@ -60,15 +61,16 @@ def refuse_memory(pid: int) -> None:
 def hang(pid: int) -> Callable[[], None]:
     """Stop the computing thread of `pid`, and return a function that lets it continue.
 
-    The main thread is never chosen, because it only prepares steps and waits for them. The process may be killed in the
-    meantime.
+    With the CPU kernels that is the main thread; their other threads only help, and a step goes on without one. It is
+    stopped inside the kernels, where it does not hold the GIL. The process may be killed in the meantime.
 
     Raises:
-        NotHereError: threads cannot be stopped on this system, or no thread except the main one computes.
+        NotHereError: threads cannot be stopped on this system, or no thread computes.
     """
     if why := why_not_hang():
         raise NotHereError(why)
-    busiest = _computing_thread(pid)
+    kernels = _kernel_addresses(pid)
+    busiest = pid if kernels else _computing_thread(pid)
     stopped, continues = threading.Event(), threading.Event()
     failed: list[str] = []
 
@@ -76,8 +78,11 @@ def hang(pid: int) -> Callable[[], None]:
         """Stop the thread and let it continue. Must run in one thread, because to the kernel that thread is the tracer."""
         try:
             _ptrace(_SEIZE, busiest)
-            _ptrace(_INTERRUPT, busiest)
-            _, status = os.waitpid(busiest, _ALL_THREADS)
+            status = _interrupt(busiest)
+            while kernels and _next_instruction(busiest) not in kernels and not continues.is_set():
+                _ptrace(_CONTINUE, busiest)
+                time.sleep(LET_GO_SECONDS)
+                status = _interrupt(busiest)
             stopped.set()
             while os.WIFSTOPPED(status) and not continues.wait(LET_GO_SECONDS):
                 done, now = os.waitpid(busiest, _ALL_THREADS | os.WNOHANG)
@@ -179,6 +184,25 @@ def _kills(group: Path) -> int:
                 if line.startswith("oom_kill "):
                     return int(line.split()[1])
     return 0
+
+
+def _kernel_addresses(pid: int) -> range:
+    """Where the process has the code of the CPU kernels. Empty without them."""
+    maps = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8", errors="replace")
+    found = re.search(r"^(\w+)-(\w+) r-xp .*/kernels/[^/]+\.so$", maps, re.MULTILINE)
+    return range(int(found[1], 16), int(found[2], 16)) if found else range(0)
+
+
+def _interrupt(thread_id: int) -> int:
+    """Stop a seized thread, and return its status."""
+    _ptrace(_INTERRUPT, thread_id)
+    return os.waitpid(thread_id, _ALL_THREADS)[1]
+
+
+def _next_instruction(thread_id: int) -> int:
+    """Of a stopped thread."""
+    last = Path(f"/proc/{thread_id}/syscall").read_text(encoding="utf-8").split()[-1]
+    return 0 if last == "running" else int(last, 16)
 
 
 def _computing_thread(pid: int) -> int:

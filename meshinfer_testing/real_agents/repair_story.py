@@ -37,6 +37,8 @@ def came_too_late(
         return "the answer was there before the fault: more tokens are needed"
     opened = next((at for at, line in told if PHASES["opened"] in line), math.inf)
     for fault, at in struck:
+        if fault.deed == "hang runner" and math.isinf(opened) and answer.succeeded:
+            return f"{fault.deed} {fault.part}: the answer went on without a repair"
         if fault.moment == "repair" and at - faulted_at > opened:
             return f"{fault.deed} {fault.part}: the session was open again {at - faulted_at - opened:.2f} s before"
     return ""

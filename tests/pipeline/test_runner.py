@@ -399,7 +399,7 @@ def test_short_jobs_print_one_line_of_json(model: Path, tmp_path: Path):
 
 @pytest.mark.skipif(bool(why_not_hang()), reason=why_not_hang() or "it can")
 def test_heartbeats_show_a_hanging_step(start_pipeline: StartPipeline, model: Path, monkeypatch: pytest.MonkeyPatch):
-    # With the CPU kernels the main thread computes, and stopping it could stop it while it holds the interpreter's lock.
+    # With the CPU kernels, a tiny model could be stopped while it builds a graph, and so holds the GIL.
     monkeypatch.setenv("MESHINFER_KERNELS", "off")
     pipeline = start_pipeline(model)
     origin, (runner,) = pipeline.origin(), pipeline.runners
