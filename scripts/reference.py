@@ -59,7 +59,7 @@ def _commands() -> str:
         rows = [row for row in rows if row not in settings]
         common = [f"`{_flag(row)}`" for row in _options(command) if row in shared.items()]
         parts += [f"## {name}", _wrapped(command.help + "".join(f" Also `{alias}`." for alias in aliases))]
-        parts += [_table(("argument", "meaning"), rows)] if rows else []
+        parts += [_table(("argument", "meaning"), rows)] if rows[1:] else [_wrapped(": ".join(row)) for row in rows]
         if settings:
             parts += [_wrapped(f"[Settings](settings.md) describes {', '.join(flags for flags, _ in settings)}.")]
         parts += [_wrapped(f"Shared: {', '.join(common)}.")] if common else []
