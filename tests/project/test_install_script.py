@@ -87,8 +87,9 @@ def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: 
 
 @pytest.mark.parametrize("agent_runs", [False, True])
 def test_only_an_update_of_a_running_agent_waits_for_the_kernels(machine: Machine, agent_runs: bool) -> None:
-    machine.python.write_text('#!/bin/sh\ncase "$*" in *--check) exit 1 ;; esac\n')
-    machine.python.with_name("meshinfer").write_text(f'#!/bin/sh\n[ "$1" != status ] || exit {int(not agent_runs)}\n')
+    machine.python.write_text(
+        f'#!/bin/sh\ncase "$*" in *--check) exit 1 ;; *agent_runs*) exit {int(not agent_runs)} ;; esac\n'
+    )
     shutil.copy(machine.python, machine.home / "g++")
     errors = machine.run(machine.checkout / "scripts" / "install", path=f"{SYSTEM}:{machine.home}").stderr
     assert ("kernels now" in errors, "in the background" in errors) == (agent_runs, not agent_runs)
