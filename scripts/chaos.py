@@ -48,6 +48,7 @@ import platformdirs
 import psutil
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import digest_hex
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing import churn
@@ -422,12 +423,15 @@ def main() -> int:
             key: {name: each for name, each in section.items() if name in sample} for key, section in settings.items()
         }
     planned = {name: each for section in (*forms.values(), *settings.values()) for name, each in section.items()}
+    if given.machines and not any(settings.values()):
+        parser.error(f"these options choose no real agents whose title contains {given.machines!r}")
     for part in given.only or [""]:
         if not any(part in each.name for each in planned.values()):
             parser.error(f"these options choose no scenario{part and f' whose name contains {part!r}'}")
     passes = None if one or given.only else Passes(LOG / "passed.json", code_version())
+    whole_run = f"all of {digest_hex(*map(str.encode, planned))}"
     if passes:
-        passes.begin(planned, restart=given.restart)
+        passes.begin({*planned, whole_run}, restart=given.restart or whole_run in passes)
     figures = not (given.only or given.no_figures or given.sample)
     report, began = Report(passes), time.monotonic()
     now = datetime.now(UTC)
@@ -466,7 +470,11 @@ def main() -> int:
         print(f"  the table: {report.write(given.out or LOG, f'{now:%Y-%m-%d}-chaos')}", file=sys.stderr, flush=True)
     print(json.dumps({"runs": runs, "broken": broken, "skipped": report.skipped}))
     may_skip = os.environ.get("CI", "").lower() not in {"true", "1"}
-    return 0 if fine and runs and not broken and (may_skip or not report.skipped) else 1
+    if not (fine and runs) or broken or (report.skipped and not may_skip):
+        return 1
+    if passes:
+        passes.add(whole_run)
+    return 0
 
 
 if __name__ == "__main__":
@@ -474,7 +482,9 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         sys.exit(main())
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, BaseExceptionGroup) as error:
+        if isinstance(error, BaseExceptionGroup) and not error.subgroup(KeyboardInterrupt):  # trio wraps it
+            raise
         sys.exit("Interrupted. The same command resumes.")
     except MeshinferError as error:  # the small model cannot be pulled
         sys.exit(str(error))

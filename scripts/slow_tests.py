@@ -26,7 +26,7 @@ WINE_PARTS = {
 """Patterns in `tests`, for the code that uses files, sockets, processes or native libraries. The rest is the same on Windows."""
 
 
-def all_parts() -> dict[str, list[str]]:
+def all_parts(*, restart: bool = False) -> dict[str, list[str]]:
     """Commands by name. A part of the slow tests is a directory, or one file of the end-to-end tests."""
     groups: dict[str, list[str]] = {}
     for path in sorted(each.relative_to(ROOT) for each in ROOT.glob("tests/**/test_*.py")):
@@ -38,8 +38,8 @@ def all_parts() -> dict[str, list[str]]:
         "tests/properties": ["scripts/test", "-m", "hypothesis and not slow", *_OPTIONS],
         "wine/mixed": ["scripts/test-windows", "--mixed"],
         **{f"wine/tests/{name}": _under_wine(patterns) for name, patterns in WINE_PARTS.items()},
-        "chaos/simulated": ["scripts/chaos", "--real-runs", "0"],
-        "chaos/real": ["scripts/chaos", "--sim-runs", "0", "--real-runs", "1"],
+        "chaos/simulated": ["scripts/chaos", "--real-runs", "0", *["--restart"] * restart],
+        "chaos/real": ["scripts/chaos", "--sim-runs", "0", "--real-runs", "1", *["--restart"] * restart],
     }
 
 
@@ -71,7 +71,11 @@ def main() -> None:
     parser.add_argument("--list", action="store_true", help="show the parts, and which have passed")
     parser.add_argument("--restart", action="store_true", help="also run the parts that have passed")
     options = parser.parse_args()
-    parts = {name: command for name, command in all_parts().items() if name.startswith(tuple(options.names))}
+    parts = {
+        name: command
+        for name, command in all_parts(restart=options.restart).items()
+        if name.startswith(tuple(options.names))
+    }
     if unknown := [start for start in options.names if not any(name.startswith(start) for name in parts)]:
         parser.error(f"no part begins with {unknown[0]}. --list shows the parts.")
     passes = Passes(PASSED, code_version())

@@ -9,6 +9,7 @@ import ast
 import re
 import sys
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -20,14 +21,17 @@ NEEDS = {
     "browser": re.compile(r"(import|from) playwright"),
 }
 """A file whose agents or commands run llama.cpp, and which does not import it, says so in a comment."""
+_NO_SELECTIONS = {"--deselect", "--ignore", "--ignore-glob", "--basetemp", "--junitxml", "-k"}
+"""Options whose values can look like paths of tests."""
 
 
 def needs_of(arguments: list[str]) -> list[str]:
     """Without a path, pytest runs all tests."""
     if {"--version", "--help", "-h"} & {*arguments}:
         return []
-    named = ((ROOT / each.partition("::")[0]).resolve() for each in arguments)
-    paths = [path for path in named if path.is_relative_to(ROOT / "tests")] or [ROOT / "tests"]
+    words = (each for before, each in pairwise(["", *arguments]) if before not in _NO_SELECTIONS and each[:1] != "-")
+    named = (each.partition("::")[0] for each in words if "/" in each or each == "tests")
+    paths = [(ROOT / each).resolve() for each in named] or [ROOT / "tests"]
     waiting = [file for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
     waiting += [directory / "conftest.py" for directory in {parent for file in waiting for parent in file.parents}]
     seen, found = set[Path](), set[str]()

@@ -1,7 +1,7 @@
 """Measures the figures of docs/reference/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
-exit code is then 1. Without --only, the page's sections run, for about an hour on two idle cores; `wifi-gap` and `second-laptop` need root.
+exit code is then 1. Without --only, the page's sections run, for about half an hour on two idle cores; `second-laptop` and `wifi-gap` need root.
 The first run also downloads SmolLM2 and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
 """
 
@@ -42,7 +42,7 @@ SECTIONS = {
     "engine": Section("cpu --threads 2"),
     "linear-attention": Section("linear_attention"),
     "kv-formats": Section("kv_formats --tokens 1024", "--rounds 1 --tokens 256"),
-    "prefill-activations": Section("prefill_activations", "--tokens 256 --prompts 1 --models granite"),
+    "prefill-activations": Section("prefill_activations --prompts 4", "--tokens 256 --prompts 1 --models granite"),
     "pipeline": Section("rivals"),
     "llama-engine": Section("llama_engine", "--rounds 1 --shapes hybrid"),
     "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),

@@ -63,7 +63,7 @@ def test_each_change_of_the_code_has_another_version(tmp_path: Path) -> None:
 @pytest.mark.posix("chaos runs only there")
 @pytest.mark.parametrize(
     "arguments",
-    [["--only", "kill middle", "--only", "mistyped"], ["--sim-runs", "0", "--machines", "mistyped"], ["--sample", "0"]],
+    [["--only", "kill middle", "--only", "mistyped"], ["--machines", "mistyped"], ["--sample", "0"]],
 )
 def test_chaos_fails_without_scenarios(arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     from scripts import chaos
@@ -100,6 +100,8 @@ def test_chaos_resumes_and_counts_skips(
     assert result("--real-runs", "0") == (0, {"runs": 2, "broken": 0, "skipped": 0})
     assert played == [*few, few[1]]
     assert result("--sample", "1", "--machines", "real small") == (1, {"runs": 0, "broken": 0, "skipped": 1})
+    assert result("--real-runs", "0")[0] == 0
+    assert played[3:] == [*few], "a run that has passed is repeated"
     assert result("--machines", "real small")[0] == 0
     monkeypatch.setenv("CI", "true")
     assert result("--machines", "real small")[0] == 1
