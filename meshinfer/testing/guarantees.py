@@ -83,7 +83,7 @@ class Reading:
 
 
 FILES_SLACK = 12
-"""Allows for connections to a peer that came back, and files that open late, such as the prefix cache's index. If the same processes are
+"""Allows for connections to a peer that came back, and files that open late. If the same processes are
 used for many runs, compare with their first reading, so that a leak of one file per run is found too."""
 CHILD_FILES = 4
 """What an agent holds of a child: a socket, two pipes and the process itself."""

@@ -32,6 +32,8 @@ NEWS_LOOKS = 2
 """Polls after which every runner has reported."""
 KERNEL_SLACK = 0.05
 """Tolerance as a share of the offered memory, because the kernel counts shared library pages for every runner."""
+_INDEX_FILES = 16
+"""The index keeps a connection of two files for each thread that has used it at the same time. An agent has up to five."""
 
 
 def read_agent(agent: RunningAgent) -> Reading:
@@ -52,7 +54,7 @@ def read_agent(agent: RunningAgent) -> Reading:
         runners=len(state["runners"]),
         seats=sum(seat["state"] in {"loading", "linking", "ready", "cut"} for seat in seats),
         files=_files(agent.process.pid),
-        runner_files=tuple(_runner_files(runner["pid"]) for runner in state["runners"]),
+        runner_files=tuple(_files(runner["pid"]) for runner in state["runners"]),
         cache_bytes=sum(runner["cache_bytes"] for runner in state["runners"]),
         kept_bytes=sum(runner["kept_bytes"] for runner in state["runners"]),
         children=len(agent.runners()),
@@ -159,20 +161,13 @@ def _cpu_seconds(agent: RunningAgent) -> dict[int, float]:
 
 
 def _files(pid: int) -> int:
-    """Number of open files of a process; 0 if it has ended."""
+    """Number of open files of a process, without the usual ones of the prefix cache's index; 0 if it has ended."""
     try:
-        return psutil.Process(pid).num_fds()
+        process = psutil.Process(pid)
+        of_index = sum("index.sqlite" in file.path for file in process.open_files())
+        return process.num_fds() - min(of_index, _INDEX_FILES)
     except psutil.Error:
         return 0
-
-
-def _runner_files(pid: int) -> int:
-    """As `_files`, without those of the prefix cache's index. Its writer and its reader open five, at their first use."""
-    try:
-        of_index = sum("index.sqlite" in file.path for file in psutil.Process(pid).open_files())
-    except psutil.Error:
-        return 0
-    return _files(pid) - min(of_index, 5)
 
 
 def _gauge(agent: RunningAgent, name: str) -> int:
