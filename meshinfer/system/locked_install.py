@@ -110,7 +110,7 @@ def _uv_variables(options: Any) -> dict[str, str]:
 
 
 def _existing(places: list[str]) -> list[str]:
-    """Pip ignores a missing directory, and uv fails."""
+    """Without missing directories, which pip ignores and uv refuses."""
     paths = (url2pathname(urlsplit(each).path) if each.startswith("file:") else each for each in places)
     return [each for each, path in zip(places, paths, strict=True) if "://" in path or Path(path).exists()]
 
