@@ -120,14 +120,18 @@ class ChunkSize:
         size: float = largest
         nearest, seconds = self._seconds_per_token(position)
         if seconds:
-            shared = (SHARED_SECONDS / self._stages, MIN_CHUNK_TOKENS) if is_shared else ()
+            timely = (
+                timely_tokens(seconds, SHARED_SECONDS / self._stages, MIN_CHUNK_TOKENS)
+                if is_shared
+                else timely_tokens(seconds)
+            )
             efficient = (_SHARED_WORK if is_shared else ALONE_WORK) * self.fixed_seconds / nearest
             if self._has_large_chunks and len(self._fastest) < 2 and not self.fixed_seconds:  # two sizes reveal it
                 efficient = max(
                     (2 * _FIT_RATIO * size for size, _ in self._fastest.values()), default=ALONE_LEAST_TOKENS
                 )
             efficient = min(efficient, longest_tokens(seconds, self.fixed_seconds), self._most_tokens)
-            size = max(min(size, timely_tokens(seconds, *shared)), efficient)
+            size = max(min(size, timely), efficient)
         if self._most_scores:
             size = min(size, max(1, self._most_scores / (position + size)))
         size = min(size, max(int(size) >> self._halvings, LEAST_TOKENS))

@@ -24,8 +24,7 @@ from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
+from urllib.parse import unquote, urlsplit
 
 LOCK = Path(__file__).with_name("requirements.txt")
 
@@ -106,12 +105,13 @@ def _uv_variables(options: Any) -> dict[str, str]:
     if options.proxy:  # pip then ignores the variables
         inherited = {name: value for name, value in inherited.items() if not name.lower().endswith("_proxy")}
         settings |= dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), options.proxy)
-    return inherited | {name: value for name, value in settings.items() if value}
+    return inherited | {name: str(value) for name, value in settings.items() if value}
 
 
 def _existing(places: list[str]) -> list[str]:
     """Without missing directories, which pip ignores and uv refuses."""
-    paths = (url2pathname(urlsplit(each).path) if each.startswith("file:") else each for each in places)
+    paths = (unquote(urlsplit(each).path) if each.startswith("file:") else each for each in places)
+    paths = (re.sub(r"^/(?=\w:)", "", each) for each in paths)  # /C:/wheels
     return [each for each, path in zip(places, paths, strict=True) if "://" in path or Path(path).exists()]
 
 

@@ -166,7 +166,8 @@ def _make_venv(environment: WineEnvironment, packages: str) -> None:
     # Linux's pip is several times faster than that under Wine, and has this machine's settings.
     requirements = environment.venv / "requirements.txt"
     requirements.write_text(packages, encoding="utf-8")
-    options = ("-qq", "--no-deps", "--no-compile", "--require-hashes")
+    # pip would compare a package's Python with its own, and not with --python-version.
+    options = ("-qq", "--no-deps", "--no-compile", "--require-hashes", "--ignore-requires-python")
     target = ("--platform=win_amd64", f"--python-version={PYTHON_VERSION}", f"--target={_site(environment)}")
     subprocess.run(
         [*pip_command(), "install", *options, *target, "-r", requirements], env=installer_environment(), check=True
