@@ -1,6 +1,6 @@
 """Prints which slow installations the tests among pytest's arguments need: `kernels`, `llama`, `browser`.
 
-A test file needs one if its text names it, or that of a module of `tests` which it imports.
+A test file needs what it names, and what the modules of `tests` that it imports name.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from meshinfer.topology.speed import ChunkCost
 SHARED_SECONDS = 0.5
 """Time of a chunk in all stages together while others decode: the longest gap between their tokens."""
 MIN_CHUNK_TOKENS = 32
-"""The usual lower limit then."""
+"""Smallest usual chunk while others decode."""
 CHUNK_SHARE = 2
 """While others decode, all chunks in flight together have at most 1/CHUNK_SHARE of the largest size. A higher value shortens
 the gaps between tokens, and makes prefill less efficient."""

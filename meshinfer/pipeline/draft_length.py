@@ -34,7 +34,7 @@ _TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
 class DraftLength:
     """Measured times of one pipeline and its draft model, and the acceptance rate of the current session.
 
-    `times`: those of the pipeline, if the caller observes its steps. Without them, `step_took` does.
+    A caller that passes `times` records the pipeline's steps in them. Otherwise `step_took` records the steps.
     """
 
     def __init__(self, times: StepTimes | None = None) -> None:

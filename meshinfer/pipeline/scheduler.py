@@ -426,9 +426,8 @@ class Scheduler:
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
         after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
         if seconds is not None:
-            self._batches.lookup_budget.step_took(
-                drafts, seconds, after_rollback=after_rollback
-            )  # the drafts share its times
+            # The draft model reads the same step times.
+            self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
         self.drafts.verified(pending, answer, seconds, after_rollback=after_rollback)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:

@@ -50,7 +50,7 @@ class StepTimes:
         self._factors: list[float] = np.exp(self._state).tolist()
         self._plain_steps = self._uncompared_steps = 0
         self.speculative_steps = 0
-        """How many it has observed."""
+        """Number of observed steps with draft tokens."""
         self._slower_steps = 0
         """What is left of `_RETURN_STEPS`."""
         self._delays: dict[int, float] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 ALONE_SECONDS = 2.0
 """Time of a chunk in one stage while nobody decodes. A new request may wait this long for each chunk in flight."""
 ALONE_LEAST_TOKENS = 128
-"""The usual lower limit then. With the CPU kernels, a token takes about 8 % longer in chunks of 64, and a quarter in those of 32."""
+"""Smallest usual chunk while nobody decodes. The CPU kernels take about 8 % longer per token at 64, and 25 % at 32."""
 ALONE_WORK = 8
 """A chunk's tokens should take this many times its fixed part. Rounding to a power of two may halve that."""
 LONGEST_SECONDS = 8.0

@@ -55,7 +55,7 @@ def install(project: list[str], lock: Path) -> bool:
 
 
 def _pip_options() -> Any:
-    """Pip's settings, from all its files and variables. None if this pip has other internals."""
+    """The settings of pip, from all its files and variables. None if this pip has other internals."""
     try:
         return importlib.import_module("pip._internal.commands").create_command("install").parse_args([])[0]
     except (ImportError, AttributeError, TypeError):

@@ -22,7 +22,7 @@ TIE = 1.03
 class LlamaBench:
     program: Path
     options: Sequence[str]
-    """Those of every run, such as threads and RPC servers."""
+    """Options that every run gets, such as threads and RPC servers."""
     answer_tokens: int
     is_ik: bool
 

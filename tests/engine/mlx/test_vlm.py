@@ -122,7 +122,9 @@ def test_each_cut_gives_the_same_bits_as_the_whole_model(
     assert (errors <= CLOSE).mean() > 0.8 if bits else errors.max() <= 1e-4
     ends = itertools.accumulate(LONG)
     decoded = [at for end, count in zip(ends, LONG, strict=True) if count <= 2 for at in range(end - count, end)]
-    assert (errors[0, mx.array(decoded)] > CLOSE).sum() <= 2, "they have other kernels, and are only 8 of the positions"
+    assert (errors[0, mx.array(decoded)] > CLOSE).sum() <= 2, (
+        "decode steps have other kernels, and are only 8 of the positions"
+    )
     assert stage.structure.cut_points
     for cut in stage.structure.cut_points:
         assert difference(logits_of(stages_of(directory, [cut]), LONG), whole) == 0, cut
