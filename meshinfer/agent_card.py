@@ -57,6 +57,7 @@ def first_card(
         runner_overhead_bytes=settings.runner_overhead_bytes,
         computes_float32=machine.computes_float32,
         keeps_weights=machine.keeps_weights,
+        compute_capability=machine.compute_capability,
         tensor_groups=True,
         rolls_back=True,
         rolls_back_vlm=True,

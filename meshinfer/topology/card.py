@@ -387,6 +387,8 @@ class NodeCard:
     """It runs GGUF files in Ollama's dialect. Earlier releases fail on them, or compute wrongly."""
     fails_over_to_disk: bool | None = field(default=None, kw_only=True)
     """Its setting `failover_to_disk`. None: an earlier release, which knows no `Offload.expert_slots`."""
+    compute_capability: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    """Of the NVIDIA GPU on which MLX computes. 0: it has none, or that is not known, as for earlier releases."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
@@ -410,6 +412,11 @@ class NodeCard:
     def has_discrete_gpu(self) -> bool:
         """Whether the engine computes on a GPU with its own memory (CUDA)."""
         return not self.is_cpu and self.platform.startswith(("Linux", "Windows"))
+
+    @property
+    def lacks_fused_prefill(self) -> bool:
+        """Whether MLX has no fused attention for prefill on its GPU: cuDNN's needs Ampere, so GTX 16 and RTX 20 lack it."""
+        return self.has_discrete_gpu and 0 < self.compute_capability < 8
 
     @property
     def compile_seconds(self) -> float:

@@ -90,6 +90,7 @@ class MachineFacts:
     kernels: str = ""
     is_discrete: bool = False
     """For these three, see `EngineFacts`."""
+    compute_capability: float = 0.0
 
 
 async def measure_machine(
@@ -106,6 +107,7 @@ async def measure_machine(
     if engine.slow_because:
         log.warning("%s", engine.slow_because)
     room, total, metal = available_bytes(), total_bytes(), engine.device_memory_bytes
+    gpu = None
     if engine.is_discrete:
         gpu, room, metal = await trio.to_thread.run_sync(own_gpu), engine.device_memory_bytes or 0, None
         total = max(room, gpu.total_bytes if gpu else 0)
@@ -131,6 +133,7 @@ async def measure_machine(
         device_memory_bytes=engine.device_memory_bytes,
         kernels=engine.kernels,
         is_discrete=engine.is_discrete,
+        compute_capability=gpu.capability if gpu else 0.0,
     )
 
 

@@ -195,6 +195,7 @@ class NodeHardware:
             accelerator=machine.accelerator,
             computes_float32=machine.computes_float32,
             keeps_weights=machine.keeps_weights,
+            compute_capability=machine.compute_capability,
             memory_total_bytes=machine.memory_total_bytes,
             memory_usable_bytes=machine.memory_usable_bytes,
             runner_overhead_bytes=settings_on(machine, self._settings).runner_overhead_bytes,
