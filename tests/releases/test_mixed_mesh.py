@@ -18,7 +18,7 @@ from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_gr
 from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, RunningAnswer, ask
 
-LAST_RELEASE = "e8edff18d6cc75fa8ec5fda5917acdb1e154adfb"
+LAST_RELEASE = "80e94817f8c92ba0a3eaf802a23300dec707d13f"
 WITHOUT_ROSTER = "3ad14132e91730f4fa6f93c245f915c756131dba"
 """The last release that cannot follow a change of the mesh key."""
 ROOT = Path(__file__).parents[2]
