@@ -13,7 +13,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.coding_agents import CODING_AGENTS
-from meshinfer.cli.coding_setup.places import Invocation, Served
+from meshinfer.cli.coding_setup.places import Invocation, Served, parse_json, read_markdown
 
 SERVED = Served("http://127.0.0.1:1234", "our-key", "ours", 70000)
 OTHER = "http://other.invalid"
@@ -53,6 +53,90 @@ def test_a_conflict_names_its_file(agent: str, file: str, content: Any, can_over
     conflicts = CODING_AGENTS[agent].conflicts(SERVED, user(tmp_path, {file: content}))
 
     assert {(Path(each.place), each.can_override) for each in conflicts} == {(tmp_path / file, can_override)}
+
+
+FRONT_MATTER = {
+    "after an empty field": "---\ndescription:\nmodel: other/large\n---\n",
+    "indented": "---\n  description: Helps\n  model: other/large\n---\n",
+    "in braces": "---\n{description: Helps, model: other/large}\n---\n",
+    "on the next line": "---\nmodel: >-\n  other/large\n---\n",
+    "quoted key": '---\n"model" : "other/large"\n---\n',
+    "merged": "---\noptions: &base\n  model: other/large\n<<: *base\n---\n",
+    "after an unquoted colon": "---\ndescription: Use when: a test fails\nmodel: 'other/large' # best\n---\n",
+    "indented after a colon": "---\n# Ours\n  description: Use when: asked\n  model:\n    other/large\n---\n",
+    "after a pattern": "---\npaths: *.py\nargument-hint: [file] [line]\nmodel: other/large\n---\n",
+    "after an open quote": '---\ndescription: "Fast\nmodel: other/large\n---\n',
+    "after a control character": "---\ndescription: \x1b[1m\nmodel: other/large\n---\n",
+    "after an invalid date": "---\ncreated: 2025-13-45\nmodel: other/large\n---\n",
+    "after deep nesting": f"---\ntools: {'[' * 2000}\nmodel: other/large\n---\n",
+    "after a tab": "---\nmodel:\tother/large\n---\n",
+    "from Windows": "\ufeff---\r\ndescription: Use when: asked\r\nmodel: other/large\r\n---\r\n",
+    "without an end": "---\nmodel: other/large\n",
+    "as JSON": '---json\n{\n\t"model": "other/large"\n}\n---\n',
+    "as JavaScript": "---js\n{\n  // ours: a, b: c\n  model: 'other/large',\n}\n---\n",
+}
+
+
+@pytest.mark.parametrize("form", FRONT_MATTER)
+def test_a_sub_agents_model_is_found_in_each_form_of_front_matter(form: str, tmp_path: Path):
+    files = [tmp_path / "project" / name / "agents" / "helper.md" for name in (".claude", ".opencode")]
+    invocation = user(tmp_path, {})
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.write_bytes(FRONT_MATTER[form].encode())
+
+    assert read_markdown(files[0])[0]["model"] == "other/large"
+    for agent, file in zip(("claude", "opencode"), files, strict=True):
+        assert [each.place for each in CODING_AGENTS[agent].conflicts(SERVED, invocation)] == [str(file)]
+    settings = json.loads(CODING_AGENTS["opencode"].start(SERVED, invocation).environment["OPENCODE_CONFIG_CONTENT"])
+    assert settings["agent"]["helper"] == {"model": "meshinfer/ours"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "model: other/large",
+        "---\n---\nmodel: other/large",
+        "---\nmodel:\n---\n",
+        "---\n# model: other/large\nmetadata:\n  model: other/large\n---\n",
+        "---\ndescription: Picks a model: other/large\nnotes: |\n  model: other/large\n---\n",
+    ],
+)
+def test_other_mentions_of_a_model_are_no_conflict(text: str, tmp_path: Path):
+    invocation = user(tmp_path, {f"project/{name}/agents/helper.md": text for name in (".claude", ".opencode")})
+
+    assert not [each for agent in ("claude", "opencode") for each in CODING_AGENTS[agent].conflicts(SERVED, invocation)]
+
+
+@pytest.mark.posix("it needs symbolic links")
+@pytest.mark.parametrize("agent", ["claude", "opencode"])
+def test_sub_agents_in_a_linked_directory_are_read_once(agent: str, tmp_path: Path):
+    invocation = user(tmp_path, {"team/helper.md": AGENT, f"project/.{agent}/agents/notes.txt": ""})
+    link = tmp_path / f"project/.{agent}/agents/team"
+    link.symlink_to(tmp_path / "team")
+    (link / "again").symlink_to(tmp_path / "team")
+
+    assert [each.place for each in CODING_AGENTS[agent].conflicts(SERVED, invocation)] == [str(link / "helper.md")]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '// Say "hello\n{"model": "a//b", /* } */}// end',
+        "{model: 'a//b', limit: 0x10}",
+        '{"note": "\u2028 \\ud83d\\ude00 /*", "model": "a//b", "list": [1, /* two */],}',
+    ],
+)
+def test_settings_may_be_json5(text: str):
+    assert parse_json(text)["model"] == "a//b"
+
+
+@pytest.mark.parametrize(
+    "text", ["", "// nothing", "[]", "{", pytest.param("[" * 100_000, id="deep"), '{"model": "a"} {}']
+)
+def test_settings_that_are_no_object_are_invalid(text: str):
+    with pytest.raises(ValueError, match=r"\w"):
+        parse_json(text)
 
 
 def test_a_device_management_profile_is_read(tmp_path: Path):

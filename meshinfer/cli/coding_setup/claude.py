@@ -27,6 +27,7 @@ from meshinfer.cli.coding_setup.places import (
     Served,
     SettingsTable,
     Start,
+    markdown_files,
     merged,
     parse_json,
     proxies,
@@ -124,10 +125,10 @@ def conflicts(served: Served, user: Invocation) -> Iterator[Conflict]:
         names += _differing(settings, dict.fromkeys(("fallbackModel", "advisorModel"), ours))
         yield from (Conflict(name, str(path)) for name in names)
     for directory in dict.fromkeys((_own_directory(user), user.directory / ".claude")):
-        for pattern in ("agents/**/*.md", "commands/**/*.md", "skills/*/SKILL.md"):
-            for path in sorted(directory.glob(pattern)):
-                if read_markdown(path)[0].get("model", "inherit") not in ours:
-                    yield Conflict("model", str(path))
+        skills = sorted(directory.glob("skills/*/SKILL.md"))
+        for path in (*markdown_files(directory / "agents"), *markdown_files(directory / "commands"), *skills):
+            if read_markdown(path)[0].get("model", "inherit") not in ours:
+                yield Conflict("model", str(path))
 
 
 def _extra_body(variables: SettingsTable, model: str) -> str:

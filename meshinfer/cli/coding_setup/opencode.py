@@ -21,6 +21,7 @@ from meshinfer.cli.coding_setup.places import (
     Served,
     SettingsTable,
     Start,
+    markdown_files,
     merged,
     parse_json,
     read_markdown,
@@ -149,7 +150,7 @@ def _file(path: Path) -> tuple[str, SettingsTable]:
 def _markdown_files(directory: Path) -> Iterator[tuple[str, SettingsTable]]:
     for kind in _KINDS:
         for folder in (directory / kind, directory / f"{kind}s"):
-            for path in sorted(folder.glob("**/*.md")):
+            for path in markdown_files(folder):
                 fields, text = read_markdown(path)
                 name = fields.get("name") or path.relative_to(folder).with_suffix("").as_posix()
                 entry = {"template": re.sub(r"\{(?=env:|file:)", _PLAIN_BRACE, text)}

@@ -6,12 +6,14 @@ import json
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from meshinfer.base.errors import BadInput
+from meshinfer.cli.coding_setup.front_matter import split_front_matter
 from meshinfer.system.programs import read_preferences
 
 SettingsTable = dict[str, Any]
@@ -19,7 +21,6 @@ SettingsTable = dict[str, Any]
 ARGUMENTS = "the arguments"
 """The place of a conflict in the command line."""
 
-_STRING = r'("(?:[^"\\]|\\.)*")'
 _PROXIES = ("http_proxy", "https_proxy", "all_proxy")
 
 
@@ -127,12 +128,22 @@ def read_text(path: Path) -> str:
 
 
 def parse_json(text: str) -> SettingsTable:
-    """An object in JSON, which may have comments and trailing commas. Raises `ValueError`."""
-    text = re.sub(rf"{_STRING}|//[^\n]*|/\*.*?\*/", lambda found: found[1] or " ", text, flags=re.DOTALL)
-    text = re.sub(rf"{_STRING}|,(?=\s*[}}\]])", lambda found: found[1] or "", text)
-    if not text.lstrip().startswith("{"):
-        raise ValueError("it is not a JSON object")
-    return json.loads(text)
+    """An object in JSON5, which includes JSON with comments and trailing commas. Raises `ValueError`."""
+    try:
+        value = _json5(text)
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
+    if not isinstance(value, dict):
+        raise ValueError("it is not a JSON object")  # noqa: TRY004 - the text is wrong, not its type
+    return table(value)
+
+
+def _json5(text: str) -> Any:
+    with suppress(ValueError):  # json5 is hundreds of times slower, and Claude Code's state can have megabytes
+        return json.loads(text)
+    import json5  # noqa: PLC0415 - most files are plain JSON
+
+    return json5.loads(text)
 
 
 def read_table(path: Path) -> SettingsTable:
@@ -146,11 +157,17 @@ def read_table(path: Path) -> SettingsTable:
 
 
 def read_markdown(path: Path) -> tuple[dict[str, str], str]:
-    """The simple fields of a file's front matter, and its text."""
-    found = re.match(r"---[^\n]*\n(.*?)^---[^\n]*\n?(.*)", read_text(path), re.DOTALL | re.MULTILINE)
-    header, text = found.groups() if found else ("", "")
-    fields = re.findall(r"^[\"']?(\w+)[\"']?:\s*(.*?)(?: +#.*)?$", header, re.MULTILINE)
-    return {name: value.strip().strip("\"'") for name, value in fields}, text.strip()
+    """The fields of a file's front matter, and its text."""
+    return split_front_matter(read_text(path))
+
+
+def markdown_files(directory: Path, _above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """The Markdown files below `directory`. Coding agents follow links to directories, and `Path.glob` does not."""
+    with suppress(OSError):
+        if directory.is_dir() and (real := directory.resolve()) not in _above:
+            yield from sorted(directory.glob("*.md"))
+            for each in sorted(directory.iterdir()):
+                yield from markdown_files(each, (*_above, real))
 
 
 def table(value: Any, *keys: str) -> SettingsTable:

@@ -1,0 +1,68 @@
+"""The front matter of a coding agent's Markdown files: sub-agents, commands and skills.
+
+It is YAML, but opencode and Claude Code repair what is not valid, such as `description: Use when: a test fails`. Their
+repairs differ and change, so invalid YAML is read field by field. A `model` that they ignore may then be reported, but
+none that they follow is missed.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+# ruff: noqa: PLC0415 - PyYAML is imported at its first use, so that `--help` is fast
+
+_PARTS = re.compile(r"---[^\n]*\n(.*?)(?:^---[^\n]*\n?|\Z)(.*)", re.DOTALL | re.MULTILINE)
+"""opencode needs no closing line, and that of Claude Code may be indented."""
+_FIELD = re.compile(r"""["']?([\w-]+)["']?[ \t]*:(.*)""", re.DOTALL)
+_MODEL_IN_BRACES = re.compile(r"""[{,\n]\s*["']?model["']?\s*:\s*([^,}\n]+)""")
+
+
+def split_front_matter(text: str) -> tuple[dict[str, str], str]:
+    """The fields that have a value, and the text after them. A list or a table is returned as it is written."""
+    found = _PARTS.match(text)
+    if not found:
+        return {}, text.strip()
+    header, body = found.groups()
+    try:
+        return _yaml_fields(header), body.strip()
+    except ValueError:
+        return _repaired_fields(header.expandtabs(2)), body.strip()
+
+
+def _yaml_fields(header: str) -> dict[str, str]:
+    """Raises ValueError unless `header` is a YAML mapping. Scalars stay text, because `no` is false only in PyYAML."""
+    import yaml
+
+    try:
+        loader = yaml.SafeLoader(header)
+        root = loader.get_single_node()
+        if not isinstance(root, yaml.MappingNode):
+            raise ValueError("it is not a mapping")  # noqa: TRY004 - the text is wrong, not its type
+        loader.flatten_mapping(root)  # `<<: *defaults`
+    except (yaml.YAMLError, RecursionError) as error:
+        raise ValueError("it is not YAML") from error
+
+    def text(node: yaml.Node) -> str:
+        is_scalar = isinstance(node, yaml.ScalarNode)
+        return (node.value if is_scalar else header[node.start_mark.index : node.end_mark.index]).strip()
+
+    return {text(key): text(value) for key, value in root.value if not value.tag.endswith(":null")}
+
+
+def _repaired_fields(header: str) -> dict[str, str]:
+    lines = [line for line in header.split("\n") if line.strip() and not line.lstrip().startswith("#")]
+    if not lines:
+        return {}
+    if lines[0].lstrip().startswith("{"):  # opencode also accepts a JavaScript object
+        found = _MODEL_IN_BRACES.search(header)
+        return {"model": found[1].strip("\"' ")} if found else {}
+    indent = len(lines[0]) - len(lines[0].lstrip(" "))
+    fields: dict[str, str] = {}
+    for entry in re.split(r"\n(?=\S)", "\n".join(re.sub(rf"^ {{0,{indent}}}", "", line) for line in lines)):
+        with suppress(ValueError):
+            fields |= _yaml_fields(entry)
+            continue
+        if found := _FIELD.match(entry):
+            fields[found[1]] = found[2].strip()
+    return fields
