@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import random
-import socket
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
@@ -53,6 +52,7 @@ from meshinfer.serving.peer_tokenizers import MeshTextLibrary
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.host import host_name
 from meshinfer.system.power import battery
 from meshinfer.text.text_process import TextProcesses, vocabulary_difference
 from meshinfer.topology.placement import ChannelKind
@@ -98,7 +98,7 @@ class AgentSetup:
         on_step("measuring this machine")
         on_any_device, machine, other_gpus = await take_device(settings, measure_with, warn_of_unused, further)
         return cls(
-            name=settings.name or socket.gethostname().partition(".")[0],
+            name=settings.name or host_name(),
             settings=settings_on(machine, on_any_device),
             on_any_device=on_any_device,
             machine=machine,

@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
-from meshinfer.system.sockets import REFUSALS_ARE_SLOW
+from meshinfer.system.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
 
 if TYPE_CHECKING:
     import httpx
@@ -38,6 +38,7 @@ _LOCAL_CONNECT_SECONDS = 0.3
 _ANSWER_SECONDS = 60.0
 # Longest delay of a Ctrl-C on systems where it does not end a wait for a socket.
 _SLICE_SECONDS = 0.1
+_LOCALHOST = re.compile(r"(?<=^http://)localhost(?=[:/]|$)")
 
 _logins: dict[str, tuple[str, str]] = {}
 """Name and key by URL. Commands print their URL in many places, so they get it without these."""
@@ -113,7 +114,7 @@ def client_options(url: str, api_key: str) -> dict[str, Any]:
     header = {"x-api-key": api_key.encode()} if login else {"Authorization": f"Bearer {api_key}"}
     return {
         "auth": login,
-        "base_url": url.rstrip("/"),
+        "base_url": _LOCALHOST.sub(lambda found: with_known_localhost(found[0]), url.rstrip("/")),
         "headers": header if api_key else {},
         "timeout": httpx.Timeout(_ANSWER_SECONDS, connect=_CONNECT_SECONDS),
         "trust_env": False,  # do not use an internet proxy for agents on the local network
@@ -121,10 +122,10 @@ def client_options(url: str, api_key: str) -> dict[str, Any]:
     }
 
 
-def _verification(url: str) -> ssl.SSLContext | bool:
-    """Only for HTTPS, because loading the trust store would slow down all other commands."""
+def _verification(url: str) -> ssl.SSLContext:
+    """Plain HTTP gets a context that trusts nothing: httpx's default loads certificates, and fails on a bad SSLKEYLOGFILE."""
     try:
-        return trust_store() if url.casefold().startswith("https:") else True
+        return trust_store() if url.casefold().startswith("https:") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     except OSError as error:
         raise BadInput(f"the trusted certificates cannot be read ({error})", do="correct SSL_CERT_FILE") from error
 
@@ -308,6 +309,8 @@ def _no_agent(error: httpx.ConnectError | httpx.ConnectTimeout, url: str) -> NoA
     what = f"no agent answers at {url}"
     if parts.scheme == "https" and "SSL" in str(error):
         return NoAgent(f"{what}: it does not use TLS", do=f"write http://{parts.netloc}")
+    if is_this_machine(host) and is_loopback_down():
+        return NoAgent(f"{what}: the loopback interface is down", do="run `sudo ip link set lo up`")
     if is_this_machine(host):
         return NoAgent(
             what, do="start one with `meshinfer up`, or name another with --home, --api ADDRESS or MESHINFER_API"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.cli.settings_file import settings_of
+from meshinfer.system.host import host_name
 
 if TYPE_CHECKING:
     from meshinfer.caches.privacy import CachePrivacy
@@ -45,4 +45,4 @@ def cache_in_home(
 
 
 def own_node_name(home: Path | None) -> str:
-    return settings_of(home).name or socket.gethostname().partition(".")[0]
+    return settings_of(home).name or host_name()

@@ -433,7 +433,11 @@ class Mesh:
     async def _refresh_addresses(self) -> None:
         while True:
             await sleep_to_tick(UPKEEP_SECONDS)
-            self._own_card.update(addresses=self._transport.addresses())
+            addresses = self._transport.addresses()
+            if not set(addresses) <= set(self._own_card.card.addresses):  # a new network may reach what failed so far
+                self._dial_plan.forget_failures()
+                self._connector.reconsider()
+            self._own_card.update(addresses=addresses)
             self._key_copies.check(trio.current_time())
             for peer in self._transport.peers():  # an address proves itself only after the connection is announced
                 if (heard := self._view.get(peer)) is not None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import ipaddress
+import logging
 import re
 import sys
 from dataclasses import dataclass
+from functools import cache
 from typing import Literal
 
 import ifaddr
+
+log = logging.getLogger(__name__)
 
 AdapterKind = Literal["lan", "vpn", "bridge", "container", "loopback"]
 """A bridge may carry a shared connection. `container` also stands for whatever else no other machine can dial."""
@@ -69,10 +73,19 @@ def network_adapters() -> list[NetworkAdapter]:
             )
             for each in connected_adapters()
         ]
-    return [
-        NetworkAdapter(each.name, _unix_kind(each.name), each.index, tuple(map(_address, each.ips)))
-        for each in ifaddr.get_adapters()
-    ]
+    try:
+        return [
+            NetworkAdapter(each.name, _unix_kind(each.name), each.index, tuple(map(_address, each.ips)))
+            for each in ifaddr.get_adapters()
+        ]
+    except (OSError, ValueError) as error:  # netlink is forbidden, a name is not UTF-8, or a netmask has gaps
+        _warn_of_unlisted(str(error))
+        return [NetworkAdapter("lo", "loopback", None, (ipaddress.IPv4Interface("127.0.0.1/8"),))]
+
+
+@cache
+def _warn_of_unlisted(cause: str) -> None:
+    log.warning("the network interfaces cannot be listed (%s); name other laptops with --peer", cause)
 
 
 def _unix_kind(name: str) -> AdapterKind:

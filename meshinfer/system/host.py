@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -39,6 +40,12 @@ def platform_name() -> str:
     """System and processor, as on a node's card: `Linux x86_64`, `Darwin arm64` or `Windows x86_64`."""
     processor = platform.machine()
     return f"{platform.system()} {_WINDOWS_PROCESSORS.get(processor, processor)}"
+
+
+def host_name() -> str:
+    """This machine's name without its domain, for display. Linux allows any bytes in it, or none."""
+    label = socket.gethostname().lstrip(". ").partition(".")[0]
+    return "".join(each if each.isprintable() else "?" for each in label).strip() or "unnamed"
 
 
 def user_id() -> int:

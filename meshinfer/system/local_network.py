@@ -231,6 +231,8 @@ def macos_remedy() -> str:
 
 def explain_dropped_multicast(refusals: set[int | None], platform: str) -> str:
     """The text for the error numbers with which this system refused to send."""
+    if platform == "linux" and refusals & {errno.ENETUNREACH, errno.EADDRNOTAVAIL}:
+        return "this machine's network interface is down. Connect it to their network"
     if platform == "darwin":
         if errno.EHOSTUNREACH in refusals:
             return f"macOS does not let this program use the local network. {macos_remedy()}"

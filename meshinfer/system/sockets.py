@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import select
 import socket
@@ -10,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 if sys.platform == "win32":
     from meshinfer.system.windows import sockets as windows
@@ -47,13 +49,41 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
     return ends
 
 
+def with_known_localhost(host: str) -> str:
+    """`host`, but 127.0.0.1 for a `localhost` that /etc/hosts lacks: the system would wait for a name server."""
+    if host.lower() != "localhost" or sys.platform == "win32":  # Windows always knows it
+        return host
+    with suppress(OSError):
+        if re.search(rb"^[^#\n]*[ \t]localhost(?!\S)", Path("/etc/hosts").read_bytes(), re.MULTILINE):
+            return host
+    return "127.0.0.1"
+
+
+def is_own_address(host: str) -> bool:
+    """Whether this machine has the IP address `host` now."""
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.bind((host, 0))
+        return True
+    return False
+
+
+def is_loopback_down() -> bool:
+    """Whether Linux's `lo` is down, as in a new network namespace. Programs can then listen there, but not connect."""
+    if sys.platform == "linux":
+        import psutil  # noqa: PLC0415 - only after a failed connection
+
+        with suppress(OSError, ValueError, KeyError):
+            return not psutil.net_if_stats()["lo"].isup
+    return False
+
+
 def listen(host: str, port: int, backlog: int | None = None, *, dual_stack: bool = False) -> socket.socket:
     """A TCP socket that listens on the first address of `host`. With `dual_stack`, "::" also accepts IPv4.
 
     Raises:
         OSError: with `errno.EADDRINUSE` if the port is not available.
     """
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    family, _, _, _, address = socket.getaddrinfo(with_known_localhost(host), port, type=socket.SOCK_STREAM)[0]
     address = (address[0], port, *address[2:])  # `getaddrinfo` wraps a port above 65535 around
     if sys.platform == "win32":
         return windows.listen(family, address, dual_stack)

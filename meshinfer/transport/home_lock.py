@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, fields
@@ -24,6 +25,7 @@ from pathlib import Path
 from meshinfer.base.build import InstalledBuild
 from meshinfer.base.errors import BadInput
 from meshinfer.system.privacy import make_private_directory
+from meshinfer.system.sockets import is_own_address
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +123,15 @@ def api_of(home: Path) -> str | None:
         noted = _noted(home / _API)[:256].strip()
     except OSError:
         return None
-    return noted if noted and agent_runs(home) else None
+    return _still_reachable(noted) if noted and agent_runs(home) else None
+
+
+def _still_reachable(url: str) -> str:
+    """An API on all interfaces is noted with the address that the machine had at the start. Loopback replaces a lost one."""
+    found = re.fullmatch(r"http://(?:([\d.]+)|\[([\da-f:]+)\])(:\d+)", url)
+    if not found or found[1] == "127.0.0.1" or is_own_address(found[1] or found[2]):
+        return url
+    return f"http://{'127.0.0.1' if found[1] else '[::1]'}{found[3]}"
 
 
 def models_of(home: Path) -> Path | None:

@@ -9,6 +9,8 @@ The build fetches that wheel (`scripts/bundled.py`); an editable installation ge
 from __future__ import annotations
 
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -57,3 +59,27 @@ def require_libp2p() -> None:
     find_libp2p()
     if "libp2p" not in sys.modules and find_spec("libp2p") is None:
         raise MeshinferError(f"libp2p is missing in {VENDORED}", do="run `./scripts/install` in the clone")
+
+
+class _NoResolver:
+    """Replaces a DNS resolver that libp2p builds and never uses: we dial ourselves, and `host_names` looks up names."""
+
+    def __init__(self, **_named: object) -> None: ...
+
+
+@contextmanager
+def without_resolvers() -> Generator[None]:
+    """Import libp2p in this block. Other users of dnspython and multiaddr keep the real classes.
+
+    libp2p builds dnspython's resolvers on import and for each swarm. They raise if resolv.conf is missing, is malformed or
+    names no server, or if the host's name is not a valid DNS name.
+    """
+    import dns.resolver  # noqa: PLC0415 - `--version` imports this module too
+    import multiaddr.resolvers  # noqa: PLC0415
+
+    real = dns.resolver.Resolver, multiaddr.resolvers.DNSResolver
+    dns.resolver.Resolver = multiaddr.resolvers.DNSResolver = _NoResolver
+    try:
+        yield
+    finally:
+        dns.resolver.Resolver, multiaddr.resolvers.DNSResolver = real

@@ -127,6 +127,7 @@ async def test_a_name_of_any_length_and_script_is_announced(name: str) -> None:
         ({errno.EHOSTUNREACH}, "darwin", "Privacy & Security > Local Network"),
         (set(), "darwin", "Network > Firewall"),
         ({errno.EPERM}, "linux", "drops outgoing multicast DNS. Allow UDP port 5353"),
+        ({errno.ENETUNREACH}, "linux", "interface is down"),
         (set(), "linux", "drops incoming multicast DNS. Allow UDP port 5353"),
     ],
 )

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
 from meshinfer.mesh.announcement import SETTLE_SECONDS, sign
+from meshinfer.mesh.dial_plan import OLD_AFTER_SECONDS, OLD_WAIT_SECONDS
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.network import SimNetwork
@@ -183,6 +184,27 @@ async def test_unanswered_seed_address_is_logged_once(
     lines = [record.getMessage() for record in caplog.records if "--peer" in record.getMessage()]
     assert len(lines) == 1
     assert "203.0.113.9:52416" in lines[0]
+
+
+async def test_a_long_unanswered_seed_is_dialled_at_once_in_a_new_network(
+    autojump_clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with simulated_mesh(tmp_path) as sim:
+        await sim.start("n0", seeds=("203.0.113.9:52416",))
+        await trio.sleep(2 * OLD_AFTER_SECONDS)
+        (transport,) = sim.transports.values()
+        dials: list[str] = []
+
+        async def dial(address: str, *_: object) -> None:
+            dials.append(address)
+            raise PeerLost("nobody answers")
+
+        monkeypatch.setattr(transport, "dial", dial)
+        while not dials:  # noqa: ASYNC110 - the next attempt is then a minute away
+            await trio.sleep(1)
+        monkeypatch.setattr(transport, "addresses", lambda: ("203.0.113.1:52416",))
+        await trio.sleep(OLD_WAIT_SECONDS / 4)
+        assert len(dials) > 1
 
 
 async def test_leaving_node_is_removed_at_once_and_listed_as_left(autojump_clock, tmp_path: Path) -> None:

@@ -56,3 +56,13 @@ def test_a_datagram_to_a_closed_port_does_not_break_receiving() -> None:
         own.sendto(b"lost", closed)
         own.sendto(b"heard", own.getsockname())
         assert own.recv(16) == b"heard"
+
+
+@pytest.mark.posix("Windows does not use ifaddr")
+@pytest.mark.parametrize("error", [PermissionError("netlink"), UnicodeDecodeError("utf-8", b"\xff", 0, 1, "a name")])
+def test_loopback_remains_if_the_adapters_cannot_be_listed(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise error
+
+    monkeypatch.setattr(ifaddr, "get_adapters", fail)
+    assert [each.addresses for each in network_adapters()] == [(IPv4Interface("127.0.0.1/8"),)]

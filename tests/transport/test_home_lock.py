@@ -70,3 +70,17 @@ def test_notes_keep_any_name_and_end_with_the_agent_while_a_command_reads_them(t
 def test_the_default_home_does_not_roam(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESHINFER_HOME", raising=False)
     assert default_home().parts[-3:] == ("AppData", "Local", "meshinfer")
+
+
+@pytest.mark.parametrize(
+    ("noted", "found"),
+    [
+        ("http://192.0.2.7:8000", "http://127.0.0.1:8000"),
+        ("http://[2001:db8::7]:8000", "http://[::1]:8000"),
+        ("http://127.0.0.1:8000", "http://127.0.0.1:8000"),
+    ],
+)
+def test_loopback_replaces_an_address_that_the_machine_has_lost(tmp_path: Path, noted: str, found: str) -> None:
+    with one_agent(tmp_path):
+        note_api(tmp_path, noted)
+        assert api_of(tmp_path) == found

@@ -31,7 +31,7 @@ class RecentWarnings(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Keep one warning. Called with this handler's lock, from any thread."""
-        text = record.getMessage()[:_CHARACTERS]
+        text = record.getMessage()[:_CHARACTERS].encode(errors="replace").decode()  # names can have invalid bytes
         now = time.time()
         last = self._by_text.pop(text, None)
         self._by_text[text] = Warned(text, last.first if last else now, now, last.count + 1 if last else 1)

@@ -47,8 +47,8 @@ async def fetch(url: str, max_bytes: int) -> bytes:
     Raises:
         BadInput: it is refused, too large or not available. The text continues a sentence about the image.
     """
-    trusted = await trio.to_thread.run_sync(trust_store)
     try:
+        trusted = await trio.to_thread.run_sync(trust_store)
         with trio.fail_after(FETCH_SECONDS):
             target = httpx.URL(url)
             for _ in range(MAX_REDIRECTS + 1):

@@ -10,7 +10,6 @@ Its name is not a valid name of a model file, so it comes neither from a reposit
 
 from __future__ import annotations
 
-import platform
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -23,6 +22,7 @@ from meshinfer.models.formats.filenames import CONFIG, MANIFEST, TOKENIZER
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.system.file_names import is_refused
 from meshinfer.system.files import write_atomically
+from meshinfer.system.host import host_name
 from meshinfer.system.terminal import command_line
 
 DECISION = "trusted-code"
@@ -75,7 +75,7 @@ def check_code(config: Mapping[str, Any], where: str, names: Collection[str], *,
 def untrusted(where: str, code: Collection[str]) -> BadInput:
     """The error for a model whose code the operator of this node has not trusted."""
     names = ", ".join(sorted(code)[:_NAMED_FILES]) + (", …" if len(code) > _NAMED_FILES else "")
-    host = platform.node() or "this node"  # by name, because clients of other nodes read this too
+    host = host_name()  # by name, because clients of other nodes read this too
     return BadInput(
         f"{where} needs its own code ({names}), which is not trusted on {host}",
         do=f"read the code, then trust it on {host}: `meshinfer models pull {command_line(where)} --trust-code`",

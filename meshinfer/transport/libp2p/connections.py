@@ -50,6 +50,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.system.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import with_scopes
 from meshinfer.transport.calls import read_exactly
+from meshinfer.transport.host_names import HostNames
 from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.identity import node_id_of
 from meshinfer.transport.membership_proof import NotProved, WasRemoved, prove_membership
@@ -58,6 +59,8 @@ from meshinfer.transport.shared_port import SharedPort
 
 log = logging.getLogger(__name__)
 
+_HEAD_START_SECONDS = 0.25
+"""Time for one address of a name before the next is tried too (RFC 8305). Raising it delays dials past a dead one."""
 UPGRADE_SECONDS = 5.0
 """Time limit from the first byte to admission, which takes 6 round trips (10 ms on loopback). Raising it lets slow
 clients occupy their slots longer."""
@@ -239,6 +242,7 @@ class Connections:
         """The open connections whose peer has proved its membership."""
         self._pending: dict[trio.CancelScope, str] = {}
         """Inbound connections that are not admitted yet, oldest first, with their remote host."""
+        self._names = HostNames()
         self.strangers_refused = 0
 
     def is_member(self, muxed_conn: object) -> bool:
@@ -287,9 +291,10 @@ class Connections:
         Raises:
             PeerLost: nothing answers there, or the node is not a member or not `expected`.
         """
-        begun = trio.current_time()
         try:
-            stream = await _open_tcp(host, port)
+            addresses = await self._names.addresses(host)
+            begun = trio.current_time()
+            stream = await _open_tcp(addresses, port)
             if limit is not None:
                 limit.deadline += min(UPGRADE_SECONDS, UPGRADE_ROUND_TRIPS * (trio.current_time() - begun))
         except OSError as error:
@@ -408,28 +413,32 @@ def remote_address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[s
     return (f"{name[0]}%{scope}" if scope and "%" not in name[0] else name[0]), name[1]
 
 
-async def _open_tcp(host: str, port: int) -> trio.SocketStream:
-    """Connect to `host`, on whichever interface it is if it is link-local.
+async def _open_tcp(addresses: Sequence[str], port: int) -> trio.SocketStream:
+    """Connect to the first of a host's IP addresses that answers, on whichever interface it is if it is link-local.
 
     Raises:
         OSError: nothing answers.
     """
-    first, *others = with_scopes(host)
-    if not others:
-        return await trio.open_tcp_stream(first, port)
+    if len(only := [scoped for address in addresses for scoped in with_scopes(address)]) == 1:
+        return await trio.open_tcp_stream(only[0], port)
     opened: list[trio.SocketStream] = []
     errors: list[OSError] = []
 
-    async def attempt(scoped: str) -> None:
+    async def attempt(scoped: str, failed: trio.Event) -> None:
         try:
             opened.append(await trio.open_tcp_stream(scoped, port))
             nursery.cancel_scope.cancel()
         except OSError as error:
             errors.append(error)
+            failed.set()
 
     async with trio.open_nursery() as nursery:
-        for scoped in (first, *others):
-            nursery.start_soon(attempt, scoped)
+        for address in addresses:
+            failed = trio.Event()
+            for scoped in with_scopes(address):
+                nursery.start_soon(attempt, scoped, failed)
+            with trio.move_on_after(_HEAD_START_SECONDS):
+                await failed.wait()
     for surplus in opened[1:]:
         await trio.aclose_forcefully(surplus)
     if not opened:
