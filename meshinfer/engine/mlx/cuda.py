@@ -37,6 +37,9 @@ def use_cuda() -> bool:
     kernels = cache_directory() / "cuda" / f"{metadata.version('mlx')}-{device}"
     _drop_unfinished(kernels)
     os.environ.setdefault("MLX_PTX_CACHE_DIR", str(kernels))
+    # MLX raises once a cache has missed twice its capacity in the life of the process: after 512 shapes of attention, 256 of
+    # convolutions, or 800 graphs. Every new length of a prompt or a speculative step is a miss.
+    os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
     return True
 
 

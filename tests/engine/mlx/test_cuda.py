@@ -32,7 +32,7 @@ CUDA_LIBRARY_BYTES = 145_673_817
 def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Two GPUs, the CUDA build and an empty cache."""
     directory = tmp_path / "fakes"
-    changed = {"CUDA_VISIBLE_DEVICES", "MLX_PTX_CACHE_DIR", nvidia.DEVICE_VARIABLE}
+    changed = {"CUDA_VISIBLE_DEVICES", "MLX_PTX_CACHE_DIR", "MLX_ENABLE_CACHE_THRASHING_CHECK", nvidia.DEVICE_VARIABLE}
     for name in changed:
         monkeypatch.setenv(name, "")  # so that it is restored
         monkeypatch.delenv(name)
@@ -55,6 +55,11 @@ def test_a_gpu_keeps_its_kernels_in_the_cache_and_builds_none_for_the_cpu(
     assert platform._load_libraries(build=True).path is None
     assert (os.environ["CUDA_VISIBLE_DEVICES"], os.environ["MLX_PTX_CACHE_DIR"]) == (gpu_uuid(1), str(kernels))
     assert sorted(path.name for path in kernels.iterdir()) == ["whole.ptx", "whole.txt"]
+
+
+def test_a_runner_survives_any_number_of_shapes() -> None:
+    assert cuda.use_cuda()
+    assert os.environ["MLX_ENABLE_CACHE_THRASHING_CHECK"] == "0"
 
 
 def test_describing_a_model_takes_no_gpu_if_the_cpu_build_is_there() -> None:
