@@ -136,16 +136,27 @@ def test_the_address_is_a_page_for_browsers_and_an_installer_for_the_terminal(tm
     assert windows_script == "& {\nparam($From)\n} -From 'http://areboot/c0de'\n"
 
 
-def test_wheels_for_another_python_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    ("wheel", "macos", "text"),
+    [
+        ("numpy-2.0-cp39-cp39-win32", "", r"numpy\nInstall Python 3\.9"),
+        ("mlx_metal-1.0-py3-none-macosx_99_0_arm64", "15.7", r"mlx-metal\nThey need macOS 99.* macOS 15 or older"),
+        ("numpy-2.0-cp39-cp39-macosx_14_0_arm64", "15.7", r"numpy\nInstall Python 3\.9"),
+    ],
+)
+def test_wheels_that_do_not_fit_are_named_with_the_remedy(
+    wheel: str, macos: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     source, target = tmp_path / "source", tmp_path / "target"
     (source / "wheels").mkdir(parents=True)
     target.mkdir()
     pip = pack(metadata.distribution("pip"), source / "wheels")
-    (source / "wheels.txt").write_text(f"{pip.name}\nnumpy-2.0-cp39-cp39-win32.whl\n")
+    (source / "wheels.txt").write_text(f"{pip.name}\n{wheel}.whl\n")
+    monkeypatch.setattr("platform.mac_ver", lambda: (macos, ("", "", ""), "arm64"))
     monkeypatch.setattr(sys, "argv", ["fetch.py", source.as_uri(), str(target), "3.9"])
     monkeypatch.setattr(sys, "path", [*sys.path])
 
-    with pytest.raises(SystemExit, match=r"no wheels for Python .*\n    numpy\nInstall Python 3\.9"):
+    with pytest.raises(SystemExit, match=rf"no wheels for Python .*\n    {text}"):
         fetch.main()
 
 

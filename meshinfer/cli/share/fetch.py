@@ -4,6 +4,7 @@ fetch.py FROM TO PYTHON_VERSION: exit code 1 if a wheel does not fit.
 """
 
 import platform
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -36,26 +37,29 @@ def _fetch(source: str, path: str, target: Path) -> Path:
 
 
 def _unfit(pip: Path, names: list[str]) -> list[str]:
-    """The packages whose wheels do not fit this Python, which pip's own library decides."""
+    """The wheels that do not fit this Python, which pip's own library decides."""
     sys.path.insert(0, str(pip))
     from pip._vendor.packaging.tags import sys_tags  # noqa: PLC0415 # pyright: ignore
     from pip._vendor.packaging.utils import parse_wheel_filename  # noqa: PLC0415 # pyright: ignore
 
     here = set(sys_tags())
-    wheels = [parse_wheel_filename(name) for name in names]
-    return [name for name, _, _, tags in wheels if not here & tags]
+    return [name for name in names if not here & parse_wheel_filename(name)[3]]
 
 
 def _explained(missing: list[str], built_for: str) -> str:
     own = ".".join(platform.python_version_tuple()[:2])
-    do = (
-        f"Install Python {built_for} here and run this again, if that is possible without the internet."
-        if own != built_for
-        else "The two have different systems or processors, so this one needs the internet once."
-    )
+    macos = platform.mac_ver()[0].partition(".")[0]
+    needed = max(map(int, re.findall(r"-macosx_(\d+)_", " ".join(missing))), default=0)
+    if macos and int(macos) < needed:  # MLX has a wheel for each release, and a Mac installs the newest that it runs
+        do = f"They need macOS {needed}. Update this Mac, or share from a Mac with macOS {macos} or older."
+    elif own != built_for:
+        do = f"Install Python {built_for} here and run this again, if that is possible without the internet."
+    else:
+        do = "The two have different systems or processors, so this one needs the internet once."
+    packages = ", ".join(name.partition("-")[0].replace("_", "-") for name in missing)
     return (
         f"The other laptop has no wheels for Python {own} on {platform.platform()} of these packages:\n"
-        f"    {', '.join(missing)}\n{do}"
+        f"    {packages}\n{do}"
     )
 
 
