@@ -155,6 +155,11 @@ def redirect_descriptor(opened: Path, target: Path, *, besides: int | None = Non
     raise OSError(f"{opened} is not open")
 
 
+def serialises_reads() -> bool:
+    """Whether threads that read from one descriptor wait for each other, as with a handle of Windows."""
+    return sys.platform == "win32"
+
+
 def read_into_at(descriptor: int, offset: int, buffer: memoryview) -> bool:
     """Fill `buffer` from `offset`. Returns False if the file ends too early.
 

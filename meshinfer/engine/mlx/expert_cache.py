@@ -9,6 +9,11 @@ is read once, and is multiplied with the same rows as in a resident layer:
     read:      │ wave 1 │ wave 2 │ wave 3 │
     compute:   │ hits   │ wave 1 │ wave 2 │ wave 3 │
 
+On a GPU, a wave grows until MLX's batched kernel takes it.
+
+Slots that the CPU cannot write, or whose experts are converted, get their misses as one stack, with one wait for the device.
+The read buffers limit a stack, to six experts in Q4_K.
+
 An expert's age is that of its last token. So a chunk leaves the experts of its end in the slots, which decode needs next.
 """
 
@@ -29,12 +34,17 @@ from numpy.typing import NDArray
 from meshinfer.engine.mlx.cpu.library import parts_of_step
 from meshinfer.engine.mlx.expert_places import ExpertPlaces, StoredArray
 from meshinfer.engine.mlx.expert_reads import ExpertFiles
-from meshinfer.engine.mlx.gguf.blocks import to_mlx
+from meshinfer.engine.mlx.gguf.blocks import conversion_bytes, to_mlx
 from meshinfer.engine.mlx.gguf.layers import BlockLayer
+from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.structure import override_call
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS
 
 _WAVE_EXPERTS = 8
-"""Raising it takes more `EXPERT_READ_BUFFERS` where experts are converted, and a chunk evicts more recent experts."""
+"""Raising it lets a chunk evict more recent experts."""
+_BATCHED_ROWS_PER_SLOT, _SORTED_ROWS = 4, 64
+"""Metal multiplies rows one by one, five to eight times slower, unless they are sorted and the whole stack has this many for
+each of its experts (`GatherQMM::eval_gpu`). mlx-lm sorts from the second number on."""
 _PENDING_CHOICES = 256
 """A result of up to this many chosen experts stays lazy, which saves a wait. It is then held until the next layer's experts run."""
 _COMBINED = "weights", "shared", "residual"
@@ -106,6 +116,9 @@ class _Slots:
         self._memory: dict[str, NDArray[np.uint8]] = {}
         self._is_direct = False
         """Slots hold the files' bytes, in memory that the CPU can write."""
+        self._most_reads = self._count
+        """Experts that are read at a time."""
+        self._wave_rows = max(_SORTED_ROWS, _BATCHED_ROWS_PER_SLOT * self._count) if uses_gpu_path() else 0
 
     def install(self) -> dict[int, mx.array]:
         module, slots = self._module, dict[int, mx.array]()
@@ -117,6 +130,8 @@ class _Slots:
                 stack[name] = slots[id(array)] = mx.zeros((self._count, *array.shape[1:]), array.dtype)
         is_converted = self._blocks or any(_parameter(module, name).dtype != own for name, own in self._types.items())
         self._is_direct = shares_memory() and not is_converted
+        if not self._is_direct:
+            self._most_reads = self._stack_size(sum(array.nbytes for array in slots.values()) // self._count)
         for name in stacks:  # code that bypassed the call would take slots for experts
             del module[name]
             vars(module).pop(name, None)
@@ -126,6 +141,12 @@ class _Slots:
 
         override_call(module, call)
         return slots
+
+    def _stack_size(self, slot_bytes: int) -> int:
+        """How many experts the seat's read buffers hold as stored and while they are converted."""
+        sizes = {name: array.row(0).size for name, array in self._stored.items()}
+        converting = sum(conversion_bytes(kind, sizes[f"{stack}.weight"]) for stack, kind in self._blocks.items())
+        return max(1, EXPERT_READ_BUFFERS * slot_bytes // (sum(sizes.values()) + max(slot_bytes, converting)))
 
     def _call(self, x: mx.array, indices: mx.array, *further: Any, **options: Any) -> mx.array:
         cache = self._cache
@@ -142,13 +163,13 @@ class _Slots:
         self._used_at[self._slot_of[hits]] = [latest[expert] for expert in hits]
         self.hits, self.misses = self.hits + len(hits), self.misses + len(misses)
         if len(latest) > self._count:
-            waves = self._waves(hits, misses, latest)
+            waves = self._waves(hits, misses, latest, np.bincount(chosen))
             if "shared" not in inspect.signature(self._module.__call__).parameters:
                 return self._in_waves(waves, chosen, x, indices.shape, *further, **options)
             combining = {"weights": None, "shared": None} | dict(zip(_COMBINED, further, strict=False)) | options
             return self._module._combine(self._in_waves(waves, chosen, x, indices.shape), **combining)  # noqa: SLF001
         while misses:
-            with self._reading(misses if self._is_direct else misses[:_WAVE_EXPERTS], hits, latest) as read:
+            with self._reading(misses, hits, latest) as read:
                 hits, misses = hits + read, misses[len(read) :]
         slots = mx.array(self._slot_of[chosen].astype(np.uint32).reshape(indices.shape))
         result = self._module(x, slots, *further, **options)
@@ -178,46 +199,57 @@ class _Slots:
         places = mx.array(np.argsort(np.concatenate(order)).astype(np.uint32))
         return mx.concatenate(outputs)[places].reshape(*shape, -1)
 
-    def _waves(self, hits: list[int], misses: list[int], latest: Mapping[int, int]) -> Generator[list[int]]:
-        """Groups of experts that are in their slots until the next group is asked for."""
-        size = max(1, min(_WAVE_EXPERTS, self._count // 4))
-        while len(hits) > size:
+    def _waves(
+        self, hits: list[int], misses: list[int], latest: Mapping[int, int], rows: NDArray[Any]
+    ) -> Generator[list[int]]:
+        """Groups of experts that are in their slots until the next group is asked for. `rows`: the tokens of each expert."""
+        while len(hits) > (size := self._wave_size(rows[hits])):
             yield hits[:size]
             hits = hits[size:]
         while hits or misses:
-            with self._reading(misses[:size], hits, latest) as read:
-                if hits:
+            lacking = self._wave_size(rows[hits + misses]) - len(hits) if self._wave_rows and misses else 0
+            is_ready = lacking <= 0
+            with self._reading(misses[: self._wave_size(rows[misses]) if is_ready else lacking], hits, latest) as read:
+                if hits and is_ready:
                     yield hits
-            hits, misses = read, misses[len(read) :]
+            hits, misses = read if is_ready else hits + read, misses[len(read) :]
+
+    def _wave_size(self, rows: NDArray[Any]) -> int:
+        """How many of the experts with these numbers of tokens form the next wave."""
+        usual = max(1, min(_WAVE_EXPERTS, self._count // 4))
+        batched = int(np.searchsorted(np.cumsum(rows), self._wave_rows)) + 1
+        # Another wave is read meanwhile, so a third of the slots keeps the most recent experts.
+        return batched if usual < batched <= self._count // 3 else usual
 
     @contextmanager
     def _reading(self, misses: list[int], busy: list[int], latest: Mapping[int, int]) -> Generator[list[int]]:
-        """Read `misses` during this context, until no slot is left. The `busy` experts keep their slots."""
+        """Read `misses` during this context, until no slot or buffer is left. The `busy` experts keep their slots."""
+        misses = misses[: self._most_reads]
         taken = set(self._slot_of[busy].tolist())
         oldest: list[int] = np.argsort(self._used_at)[: len(misses) + len(taken)].tolist()
         slots = [slot for slot in oldest if slot not in taken][: len(misses)]
         experts = misses[: len(slots)]
         evicted = self._expert_in[slots]
         self._slot_of[evicted[evicted >= 0]] = self._expert_in[slots] = self._used_at[slots] = -1  # a read may fail
-        buffers = [{name: self._buffer(name, slot) for name in self._stored} for slot in slots]
+        buffers = {name: self._buffer(name, len(slots)) for name in self._stored}
         reads = self._cache.files.start(
-            [(self._stored[name].row(expert), buffer) for name, buffer in own.items()]
-            for expert, own in zip(experts, buffers, strict=True)
+            [(self._stored[name].row(expert), buffer[row]) for name, buffer in buffers.items()]
+            for expert, row in zip(experts, slots if self._is_direct else range(len(slots)), strict=True)
         )
         try:
             yield experts
         finally:
             self._cache.files.finish(reads)
-        for slot in slots:
-            self._fill(slot, buffers.pop(0))
+        if slots and not self._is_direct:
+            self._fill(slots, buffers)
         self._slot_of[experts], self._expert_in[slots] = slots, experts
         self._used_at[slots] = [latest[expert] for expert in experts]
 
-    def _buffer(self, name: str, slot: int) -> NDArray[np.uint8]:
-        """Where the stored bytes of a parameter are read to."""
+    def _buffer(self, name: str, experts: int) -> NDArray[np.uint8]:
+        """Where the stored bytes of a parameter are read to: its slots, or a stack with a row for each expert."""
         if self._is_direct:
-            return self._bytes_of(name)[slot]
-        return np.empty(self._stored[name].row(0).size, np.uint8)
+            return self._bytes_of(name)
+        return np.empty((experts, self._stored[name].row(0).size), np.uint8)
 
     def _bytes_of(self, name: str) -> NDArray[np.uint8]:
         """The memory of a parameter, with a row for each slot."""
@@ -225,13 +257,13 @@ class _Slots:
             self._memory[name] = _bytes(_parameter(self._module, name)).reshape(self._count, -1)
         return self._memory[name]
 
-    def _fill(self, slot: int, stored: Mapping[str, NDArray[np.uint8]]) -> None:
-        """Make an expert's stored bytes the content of a slot. It must convert them as `load_seat` does a resident layer."""
-        if self._is_direct:
-            return
+    def _fill(self, slots: list[int], stored: dict[str, NDArray[np.uint8]]) -> None:
+        """Move the `stored` bytes of experts into their slots. It must convert them as `load_seat` does a resident layer."""
+        if not shares_memory():
+            mx.synchronize()  # MLX updates an array in place only if no running work holds it
         arrays = {
-            name: mx.array(data).view(self._types[name]).reshape(1, *self._stored[name].shape[1:])
-            for name, data in stored.items()
+            name: mx.array(stored.pop(name)).view(self._types[name]).reshape(len(slots), *array.shape[1:])
+            for name, array in self._stored.items()
         }
         for stack, kind in self._blocks.items():
             arrays |= {f"{stack}.{name}": array for name, array in to_mlx(kind, arrays[f"{stack}.weight"]).items()}
@@ -241,12 +273,12 @@ class _Slots:
         if shares_memory():
             mx.eval(arrays)
             for name, array in arrays.items():
-                self._bytes_of(name)[slot] = _bytes(array)
+                self._bytes_of(name)[slots] = _bytes(array).reshape(len(slots), -1)
             return
-        mx.synchronize()  # MLX updates an array in place only if no running work holds it
-        for name, array in arrays.items():
-            _parameter(self._module, name)[slot : slot + 1] = array
-        mx.eval(self._module.parameters())
+        places = mx.array(slots)
+        for name in list(arrays):
+            _parameter(self._module, name)[places] = arrays.pop(name)
+        mx.async_eval(self._module.parameters())
 
 
 def shares_memory() -> bool:

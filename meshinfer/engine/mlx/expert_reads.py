@@ -13,6 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import numpy as np
@@ -24,7 +25,7 @@ from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.tensor_uses import has_range
 from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.stored_pieces import read_stored_ranges
-from meshinfer.system.files import open_descriptor, read_into_at, status_of
+from meshinfer.system.files import open_descriptor, read_into_at, serialises_reads, status_of
 
 ReadTarget = tuple[ByteView, NDArray[np.uint8]]
 """Bytes of a file, and the memory for them."""
@@ -42,7 +43,10 @@ class ExpertFiles:
         self.read_bytes = 0
         self._directory = directory
         self._descriptors: dict[str, int] = {}
-        weakref.finalize(self, _close, self._descriptors)
+        self._further: list[int] = []
+        self._idle: dict[str, SimpleQueue[int]] = {}
+        """For each file, the descriptors that no thread reads from now. All are the same one, except on Windows."""
+        weakref.finalize(self, _close, self._descriptors, self._further)
         try:
             for path in checked_weight_files(directory):
                 self._descriptors[path.name] = open_descriptor(path)
@@ -60,10 +64,23 @@ class ExpertFiles:
         self._spans = [(part.tensor[0], part.offset, part.end) for array in arrays for part in array.parts]
         for name in self._descriptors.keys() - {name for name, _, _ in self._spans}:
             os.close(self._descriptors.pop(name))
-        for name in self._descriptors:
-            path = self._directory / name
-            if not (path.exists() and os.path.samestat(path.stat(), self._opened[name])):
+        for name, descriptor in self._descriptors.items():
+            path, self._idle[name] = self._directory / name, SimpleQueue()
+            try:
+                for _ in range(_THREADS):
+                    self._idle[name].put(self._open_again(path) if serialises_reads() else descriptor)
+                is_same = os.path.samestat(path.stat(), self._opened[name])
+            except FileNotFoundError:
+                is_same = False
+            except OSError as error:
+                raise self._unreadable(name, error.strerror or str(error)) from error
+            if not is_same:
                 raise self._unreadable(name, "it was replaced")
+
+    def _open_again(self, path: Path) -> int:
+        """Each thread gets its own handle on Windows, where sharing one halves the rate of reads."""
+        self._further.append(open_descriptor(path))
+        return self._further[-1]
 
     def start(self, experts: Iterable[Sequence[ReadTarget]]) -> list[Future[int]]:
         """Begin to fill the targets of these experts. Call `finish` before their memory is used or freed."""
@@ -101,11 +118,14 @@ class ExpertFiles:
         is_direct = len(targets) == len(first.runs) == 1
         buffer = memory if is_direct else np.empty(max(view.end for view, _ in targets) - begin, np.uint8)
         name = first.tensor[0]
+        descriptor = self._idle[name].get()
         try:
-            if not read_into_at(self._descriptors[name], begin, buffer.data):
+            if not read_into_at(descriptor, begin, buffer.data):
                 raise self._unreadable(name, "it is truncated")
         except OSError as error:
             raise self._unreadable(name, error.strerror or str(error)) from error
+        finally:
+            self._idle[name].put(descriptor)
         for view, memory in () if is_direct else targets:
             *outer, (length, _) = view.runs
             element: Any = f"u{length}" if length in (1, 2, 4, 8) else f"V{length}"
@@ -143,6 +163,6 @@ def _dense(target: ReadTarget) -> Iterator[ReadTarget]:
         yield from _dense((replace(view, offset=view.offset + index * stride, runs=tuple(inner)), own))
 
 
-def _close(descriptors: dict[str, int]) -> None:
-    for descriptor in descriptors.values():
+def _close(descriptors: dict[str, int], further: list[int]) -> None:
+    for descriptor in (*descriptors.values(), *further):
         os.close(descriptor)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -33,6 +34,7 @@ from meshinfer.models.renewal import renew_all, renew_parts
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS
 from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
 from tests import slow_except
 from tests.engine.mlx import every_model, vlm_models
@@ -203,9 +205,90 @@ def test_batches_of_sessions_get_the_resident_tokens(gpu: bool, bounds: Any, man
     assert LocalPipeline(on_disk).run(8) == LocalPipeline(resident).run(8)
 
 
+def experts_in(seat: LoadedSeat, layer: int = 0) -> Any:
+    return layers_of(seat.stage.model)[layer]["mlp"]["switch_mlp"]
+
+
+def converting_seat(directory: Path, layer: int, slots: int, experts: int = 64) -> LoadedSeat:
+    """One layer of a file in Q4_K_M, as a GPU holds it. Even layers have a matrix in Q6_K, which takes more memory to convert."""
+    if not (directory / CONFIG).exists():
+        shape = replace(HYBRID_MOE, layers=4, hidden=256, inner=256, heads=2, experts=experts)
+        write_gguf(directory / "model.gguf", shape)
+        with_config(directory)
+    with path(gpu=True):
+        return load(directory, slots, layer, layer + 1, computes_float32=False, keeps_weights=False)
+
+
+@on_a_cpu
+@pytest.mark.parametrize("shares_memory", [True, False])
+@pytest.mark.parametrize(("layer", "stacks"), [(1, 1), (0, 2)])
+def test_a_layers_misses_take_one_wait_as_far_as_the_read_buffers_hold_them(
+    layer: int, stacks: int, shares_memory: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expert_cache, "shares_memory", lambda: shares_memory)
+    module, resident = (experts_in(converting_seat(tmp_path, layer, slots), layer) for slots in (60, 0))
+    x, chosen = mx.random.normal((1, 1, 256), mx.bfloat16), mx.arange(50, 2, -8)[None, None]
+    waits: list[object] = []
+    mx.synchronize()
+    before = mx.get_active_memory()
+    mx.reset_peak_memory()
+    with monkeypatch.context() as counting:
+        for name, wait in (("eval", mx.eval), ("synchronize", mx.synchronize)):
+            counting.setattr(mx, name, lambda *given, wait=wait: waits.append(wait(*given)))
+        result = module(x, chosen)
+    assert len(waits) == 1 + stacks, "the first is for the router"
+    mx.eval(result)
+    expert_bytes = card_of(tmp_path).layers[layer].expert.resident(Arithmetic.AS_STORED)
+    assert mx.get_peak_memory() - before <= EXPERT_READ_BUFFERS * expert_bytes
+    assert mx.array_equal(result, resident(x, chosen))
+
+
+@pytest.mark.parametrize("is_converted", [False, True])
+def test_waves_on_a_gpu_have_the_rows_of_its_batched_kernel(
+    is_converted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slots, rows, product = 64, list[int](), mx.gather_qmm
+    if is_converted:
+        seat, resident = (converting_seat(tmp_path, 0, count, 128) for count in (slots, 0))
+    else:
+        every_model.write_weights(tmp_path, "qwen3_moe", **(MANY | FOUR_BITS | {"num_experts": 128}))
+        with path(gpu=True):
+            seat, resident = (load(tmp_path, count, 0, 1) for count in (slots, 0))
+
+    def recorded_product(*arguments: Any, **options: Any) -> mx.array:
+        rows.append(options["rhs_indices"].size)
+        return product(*arguments, **options)
+
+    x = mx.random.normal((1, 256, card_of(tmp_path).hidden_size))
+    chosen = mx.argsort(mx.random.uniform(shape=(1, 256, 128), key=mx.random.key(0)))[..., :8]
+    expected = experts_in(resident)(x, chosen)
+    monkeypatch.setattr(mx, "gather_qmm", recorded_product)
+    for _ in range(2):  # the second chunk begins with hits
+        rows.clear()
+        assert_same(experts_in(seat)(x, chosen), expected)
+        assert min(rows[:-3]) >= 4 * slots, "all but the three products of the last wave"
+    assert (counts(seat).hits, counts(seat).misses) == (slots, 2 * 128 - slots)
+
+
+def test_no_two_threads_read_from_one_handle_on_windows(many: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    all_reading, used, read = threading.Barrier(6, timeout=60), set[int](), expert_reads.read_into_at
+
+    def read_together(descriptor: int, offset: int, buffer: memoryview) -> bool:
+        used.add(descriptor)
+        all_reading.wait()
+        return read(descriptor, offset, buffer)
+
+    monkeypatch.setattr(expert_reads, "serialises_reads", lambda: True)
+    monkeypatch.setattr(expert_reads, "read_into_at", read_together)
+    experts_in(load(many, 4))(mx.ones((1, 1, card_of(many).hidden_size)), mx.array([[[0, 1]]]))
+    assert len(used) == all_reading.parties, "two experts of three matrices"
+
+
+@pytest.mark.parametrize("gpu", [False, True])
 @pytest.mark.parametrize("slots", [4, 16, 31])
-def test_a_chunk_reads_each_expert_once(slots: int, many: Path) -> None:
-    seat = load(many, slots)
+def test_a_chunk_reads_each_expert_once(slots: int, gpu: bool, many: Path) -> None:
+    with path(gpu=gpu):
+        seat = load(many, slots)
     assert_same(logits(seat, (300,)), logits(load(many), (300,)))
     first = counts(seat)
     assert first.hits == 0
@@ -214,22 +297,24 @@ def test_a_chunk_reads_each_expert_once(slots: int, many: Path) -> None:
     assert (counts(seat).hits, counts(seat).misses) == (2 * slots, 2 * first.misses - 2 * slots)
 
 
-def test_a_chunk_leaves_the_experts_of_its_last_tokens(many: Path) -> None:
-    seat, tokens = load(many, 16), mx.arange(3, 90)[None]
+@pytest.mark.parametrize(("gpu", "last"), [pytest.param(False, 2, marks=on_a_cpu), (True, 1)])
+def test_a_chunk_leaves_the_experts_of_its_last_tokens(gpu: bool, last: int, many: Path) -> None:
+    with path(gpu=gpu):
+        seat, tokens = load(many, 16), mx.arange(3, 90)[None]
     for _ in range(2):  # the second chunk begins with hits
         cache = seat.stage.make_cache()
         mx.eval(seat.stage(tokens, (), cache))
         before = counts(seat)
         for each in cache:
-            each.trim(2)
-        mx.eval(seat.stage(tokens[:, -2:], (), cache))
+            each.trim(last)
+        mx.eval(seat.stage(tokens[:, -last:], (), cache))
         assert counts(seat).misses == before.misses
 
 
 def test_the_least_recently_used_experts_are_evicted(tmp_path: Path) -> None:
     every_model.write_weights(tmp_path, "qwen3_moe", **MANY)
     seat = load(tmp_path, 3, 0, 1)
-    module: Any = layers_of(seat.stage.model)[0]["mlp"]["switch_mlp"]
+    module = experts_in(seat)
     x, missed = mx.ones((1, 1, card_of(tmp_path).hidden_size)), []
     for expert in (0, 1, 2, 0, 3, 0, 2, 1):
         before = counts(seat).misses

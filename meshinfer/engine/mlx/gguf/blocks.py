@@ -56,6 +56,13 @@ def scale_bytes(kind: str, weights: int) -> int:
     return weights // GROUP * 8 if packing(kind)["mode"] == "affine" else 0
 
 
+def conversion_bytes(kind: str, blocks_bytes: int) -> int:
+    """Peak memory of `to_mlx` with its result, without the blocks. Measured with a queue of operations, as on a GPU."""
+    weights, size = BLOCK_SIZES[kind]
+    per_weight = 8.0 if kind in _VALUES else 2.5 if kind == "q4_k" else 3.2
+    return int(per_weight * weights * (blocks_bytes // size))
+
+
 def to_mlx(kind: str, blocks: mx.array, at_once: int = _AT_ONCE) -> dict[str, mx.array]:
     """Convert a matrix, or a stack of them, whose last axis has the bytes of whole blocks, `at_once` weights at a time.
 
