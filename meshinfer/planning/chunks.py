@@ -39,7 +39,8 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
         if placement.engine_of(seat) == LLAMA_ENGINE:
             stage = llama_stage(node, card, placement, seat).speed
         else:
-            stage = StageSpeed(seat.start, seat.end, (node_rates(node, card).layers,), runs=mlx_runs(node, card, seat))
+            rates, runs = node_rates(node, card), mlx_runs(node, card, seat)
+            stage = StageSpeed(seat.start, seat.end, (rates.layers,), runs=runs, experts=(rates.experts,))
         work = stage.work or model_work(card, node.arithmetic)
         double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))
         times.append((double, single))

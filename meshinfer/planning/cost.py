@@ -30,6 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import zip_longest
 from math import fsum
 from typing import Annotated
 
@@ -160,6 +161,8 @@ class StageSpeed:
     """Whether the ranks pass partial sums from neighbour to neighbour, instead of each to every other."""
     runs: tuple[DeviceRun, ...] = ()
     """The layers by device, if the node's engine has several. `ranks` then only gives the times besides the layers."""
+    experts: tuple[NodeSpeed | None, ...] = ()
+    """Without `runs`: the speed of each rank with experts. Empty or None: as with the rest of their layers."""
 
     def share(self, rank: int) -> float:
         return self.shares[rank] if self.shares else 1 / len(self.ranks)
@@ -301,7 +304,10 @@ def _over_layers(layers: Sequence[LayerWork], stage: StageSpeed, seconds: Callab
         return fsum(_sum_over(*each) for each in on_devices)
 
     def slowest(layer: LayerWork) -> float:
-        return max(seconds(layer, node, share=stage.share(rank)) for rank, node in enumerate(stage.ranks))
+        return max(
+            with_experts_seconds(partial(seconds, share=stage.share(rank)), layer, node, experts)
+            for rank, (node, experts) in enumerate(zip_longest(stage.ranks, stage.experts))
+        )
 
     return _sum_over(layers[stage.start :], slowest)
 

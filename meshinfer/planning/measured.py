@@ -7,12 +7,13 @@ the third digit changes no plan, and every node plans with the same numbers.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.work import recurrence_of
+from meshinfer.planning.work import layer_work, recurrence_of
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, Device
@@ -46,6 +47,7 @@ FUSED_RECURRENCE = (8.0, 20.0)
 step, and as this many FLOPs for each token of a chunk. From the CPU kernels; Metal has fused kernels, too."""
 UNFUSED_RECURRENCE = (100.0, 600.0)
 """The same with MLX's single operations, as on a CPU with an earlier release."""
+_AFFINE_KIND = re.compile(r"q\d+g\d+")
 UNMEASURED_RTT_SECONDS = 0.15
 """Round trip of a link that is not measured yet, such as to a node that has just joined. It is that of an internet link
 (Petals uses the same value): a plan is possible, and any measured LAN or Wi-Fi link is preferred."""
@@ -70,6 +72,8 @@ class NodeRates:
     """Speed with the LM head, whose weights may have another format than the layers."""
     assumed: str = ""
     """Which part of it was not measured, as text. Empty if all was."""
+    experts: NodeSpeed | None = None
+    """Speed with experts in its memory, if that differs from `layers`."""
 
 
 def has_speeds(node: NodeCard) -> bool:
@@ -88,8 +92,26 @@ def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
     if not has_speeds(node):
         speed = assumed_speed(node)
         why = "its measured speed is implausible" if node.speeds else "speed not measured yet"
-        return NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
-    return _measured_rates(node, node.speeds, card)
+        rates = NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
+    else:
+        rates = _measured_rates(node, node.speeds, card)
+    return replace(rates, experts=_unbatched_experts(rates.layers, card)) if node.has_discrete_gpu else rates
+
+
+def _unbatched_experts(speed: NodeSpeed, card: ModelCard) -> NodeSpeed | None:
+    """The speed of affine experts on CUDA, where MLX 0.32.4 reads an expert again for each of its tokens. None for other weights.
+
+    A GB10 then reaches 0.85 TFLOP/s instead of 20, which is its memory's rate (ml-explore/mlx#4339). Probes have only dense
+    layers, and calibration only decode steps of one session. Such a step keeps its time here, so nothing counts twice.
+    """
+    if not _AFFINE_KIND.fullmatch(engine_kind(card.weight_kind, Arithmetic.AS_STORED)):
+        return None
+    layers = (layer_work(each, Arithmetic.AS_STORED, 2) for each in set(card.layers))
+    per_byte = [each.flops_per_token / each.active_bytes(1) for each in layers if each.experts_per_token]
+    if not per_byte:
+        return None
+    flops = max(LEAST_RATE, min(speed.flops_per_second, max(per_byte) * speed.stream_bytes_per_second))
+    return replace(speed, flops_per_second=flops, layer_overhead_seconds=0.0, graph_seconds=0.0)
 
 
 def has_device_speeds(node: NodeCard, device: Device) -> bool:

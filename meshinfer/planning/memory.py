@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 
 from meshinfer.planning.llama_memory import LlamaNeeds
@@ -114,12 +115,13 @@ def seat_memory(
     slots = seat.offload.expert_slots
     on_disk = sum(_disk_bytes(layer, arithmetic, slots) for layer in card.layers[seat.start : seat.end]) if slots else 0
     weights += _read_buffer_bytes(card, arithmetic, slots) - on_disk
+    is_alone = seat.start == card.layer_count - 1 and seat.ranks == 1
+    working = activation_bytes(card, *terms, has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill)
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights + head_weights + vision_weights,
         cache_bytes=cache + draft_cache + head_cache + placement.snapshots * snapshot,
-        activation_bytes=vision_working
-        + activation_bytes(card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1),
+        activation_bytes=vision_working + working,
         overhead_bytes=node.runner_overhead_bytes,
         free_bytes=node.memory_free_bytes,
         state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
@@ -251,6 +253,7 @@ def activation_bytes(
     prefill_chunk_tokens: int,
     *,
     has_only_last_layer: bool = False,
+    lacks_fused_prefill: bool = False,
 ) -> int:
     """Peak of one prefill step above weights and KV caches.
 
@@ -290,7 +293,9 @@ def activation_bytes(
         inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
         heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
         # A GPU queues the next operations before it frees the inputs of one, so masked and unmasked scores coexist.
-        copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
+        copies = (
+            0 if fuses_attention(card, arithmetic, lacks_fused_prefill) else 1 if arithmetic.converts_weights else 2
+        )
         scores = copies * heads * chunk * context_tokens * element
         peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
         # Each expert's input and output. Up to the usual chunk the margins cover them, and earlier releases plan without.
@@ -341,14 +346,19 @@ def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:
     return arithmetic.has_kernels and not is_latent and card.model_type not in _OWN_ATTENTION
 
 
-def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic) -> bool:
-    """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory."""
+def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic, lacks_fused_prefill: bool = False) -> bool:
+    """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory.
+
+    `lacks_fused_prefill` is the property of the node's card.
+    """
     arithmetic = Arithmetic(arithmetic)
     if card.extra:  # these models hold an indexer's scores, or a bias, for each head and pair of tokens
         return False
     if arithmetic is not Arithmetic.AS_STORED:
         return arithmetic.has_kernels
     pair_flops = {layer.attention_flops_per_pair for layer in card.layers} - {0}
+    if lacks_fused_prefill and any(layer.kv_elements_per_token for layer in card.layers):
+        return False
     if not pair_flops or not card.attention_heads:
         return True  # no attention, or the card lacks the data
     widths = {flops / (4 * card.attention_heads) for flops in pair_flops}
@@ -383,6 +393,7 @@ class RangeNeeds:
         ranks: int = 1,
         snapshots: int = 0,
         expert_slots: int = 0,
+        lacks_fused_prefill: bool = False,
     ) -> RangeNeeds:
         """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
         prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
@@ -400,7 +411,8 @@ class RangeNeeds:
                 bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
         terms = (card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
-        activations = activation_bytes(*terms)
+        working = partial(activation_bytes, *terms, lacks_fused_prefill=lacks_fused_prefill)
+        activations = working()
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),
             first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic) + vision_bytes(card, arithmetic)),
@@ -409,7 +421,7 @@ class RangeNeeds:
             everywhere_bytes=card.every_stage.resident(arithmetic)
             + activations
             + _read_buffer_bytes(card, arithmetic, expert_slots),
-            spared_bytes=activations - activation_bytes(*terms, has_only_last_layer=ranks == 1),
+            spared_bytes=activations - working(has_only_last_layer=ranks == 1),
         )
 
     def need(self, start: int, end: int) -> int:

@@ -145,7 +145,7 @@ def fits_in_order(
     card = with_draft_window(card, nodes)
 
     @cache
-    def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:
+    def needs(arithmetic: Arithmetic, stored: KvFormat, lacks_fused_prefill: bool) -> RangeNeeds:
         return RangeNeeds.of(
             with_kv_format(card, stored),
             context_tokens,
@@ -153,6 +153,7 @@ def fits_in_order(
             arithmetic,
             prefill_chunk_tokens,
             expert_slots=slots,
+            lacks_fused_prefill=lacks_fused_prefill,
         )
 
     @cache
@@ -165,7 +166,7 @@ def fits_in_order(
                 Offloads(llama_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
             )
             return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
-        own = needs(node.arithmetic, node.kv_format_for(kv_format))
+        own = needs(node.arithmetic, node.kv_format_for(kv_format), node.lacks_fused_prefill)
         return furthest(NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes), bounds)[start]
 
     def fits_with(engines: Engines) -> bool:

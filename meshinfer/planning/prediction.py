@@ -110,6 +110,7 @@ class StageAt:
             in_ring=self.in_ring,
             heads=tuple(rates.head for rates in self.rates),
             runs=self.runs,
+            experts=tuple(rates.experts for rates in self.rates),
         )
 
     @property

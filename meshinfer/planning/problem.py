@@ -135,6 +135,7 @@ class Problem:
                 kv_format=node.kv_format_for(self.kv_format),
                 experts=cached_expert_speed(node, self.card, self.expert_slots),
                 may_be_first=can_encode(node, self.card),
+                lacks_fused_prefill=node.lacks_fused_prefill,
             )
         return self._traits[index]
 

@@ -128,6 +128,7 @@ class NodeTraits:
     may_be_first: bool = True
     stored: tuple[tuple[int, int], ...] = ()
     """The ranges of layers that it need not fetch."""
+    lacks_fused_prefill: bool = False
 
 
 class StageHosts:
@@ -152,7 +153,7 @@ class StageHosts:
         self._prefill_chunk_tokens = prefill_chunk_tokens
         self._activations: ActivationEncoding = activations
         self._works: dict[tuple[int, KvFormat], ModelWork] = {}
-        self._needs: dict[tuple[int, KvFormat, int], RangeNeeds] = {}
+        self._needs: dict[tuple[int, KvFormat, int, bool], RangeNeeds] = {}
         self._reach: dict[tuple[int, int], tuple[int, ...]] = {}
         self._tables: dict[object, tuple[tuple[int, ...], ...]] = {}
 
@@ -165,7 +166,7 @@ class StageHosts:
 
     def capacity(self, traits: NodeTraits, ranks: int = 1) -> NodeCapacity:
         """Memory of a node for one seat in a group of `ranks`."""
-        key = traits.arithmetic, traits.kv_format, ranks
+        key = traits.arithmetic, traits.kv_format, ranks, traits.lacks_fused_prefill
         if key not in self._needs:
             self._needs[key] = RangeNeeds.of(
                 with_kv_format(self._card, traits.kv_format),
@@ -176,6 +177,7 @@ class StageHosts:
                 ranks,
                 self._snapshots,
                 self._expert_slots,
+                traits.lacks_fused_prefill,
             )
         return NodeCapacity(
             self._needs[key], traits.overhead_bytes, traits.free_bytes, may_be_first=traits.may_be_first
@@ -236,8 +238,9 @@ class StageHosts:
         # A group with one engine that computes in float32 sends float32.
         kv_format = largest_format(traits.kv_format for traits in ranks)
         work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
+        experts = tuple(traits.experts or traits.rates.experts for traits in ranks)
         chunk, run = self._prefix_sums(
-            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks, len(work.layers)), ranks[0].experts
+            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks, len(work.layers)), experts
         )
         stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
         overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))
@@ -271,7 +274,7 @@ class StageHosts:
         inner: LinkSpeed | None,
         all_reduce: tuple[float, bool],
         seconds_per_byte: tuple[float, ...],
-        experts: NodeSpeed | None,
+        experts: tuple[NodeSpeed | None, ...],
     ) -> tuple[tuple[int, ...], ...]:
         """(`StageHost.chunk`, `StageHost.run`): prefix sums over the blocks."""
         key = (id(work), speeds, inner, all_reduce, seconds_per_byte, experts)
@@ -287,13 +290,14 @@ class StageHosts:
             )
         decode = partial(layer_decode_seconds, batch=terms.batch, context=terms.context, share=share)
         prefill = partial(layer_prefill_seconds, chunk=terms.chunk_tokens, context=terms.chunk_context, share=share)
+        by_rank = list(zip(speeds, experts, strict=True))
         costs: dict[int, tuple[int, int]] = {}
         layers: list[tuple[int, int]] = []
         for layer, byte_seconds in zip(work.layers, seconds_per_byte, strict=True):
             # Equal layers share one object, so each is computed once.
             if id(layer) not in costs:
                 step, chunk = (
-                    reduce + max(picoseconds(with_experts_seconds(seconds, layer, speed, experts)) for speed in speeds)
+                    reduce + max(picoseconds(with_experts_seconds(seconds, layer, *rank)) for rank in by_rank)
                     for reduce, seconds in ((reduce_step, decode), (reduce_chunk, prefill))
                 )
                 costs[id(layer)] = chunk, step

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
@@ -11,18 +12,29 @@ from meshinfer.planning.llama_memory import ARITHMETIC, llama_kv_format
 from meshinfer.planning.measured import UNMEASURED_DISK, NodeRates, device_rates, node_rates
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.prediction import StageAt
-from meshinfer.planning.work import model_work
+from meshinfer.planning.work import layer_work, model_work
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.graph import quantise
 from meshinfer.topology.placement import Offload, Placement, Seat
-from meshinfer.topology.speed import LEAST_RATE, NodeSpeed
+from meshinfer.topology.speed import BLOCK_KINDS, LEAST_RATE, NodeSpeed
 
 ExpertPlace = Literal["", "ram", "disk"]
 """Empty: on the device of their layer."""
 _UPLOAD_BYTES_PER_SECOND, _UPLOADED_EFFICIENCY = 37e9, 0.5
 """Fitted to one published `llama-bench` run of gpt-oss-120b on an RTX 3090: 380, 1,113 and 1,682 tokens/s with chunks of 512,
 2,048 and 4,096. The rate exceeds that of PCIe, because real routers use fewer experts than the cost model's."""
+_ROUTER_WAIT_SECONDS = 0.9e-3
+"""A GPU idles while a layer's choice of experts is read back: 35 ms in 40 layers on an M4 (ml-explore/mlx-lm#1438)."""
+_STACK_WAIT_SECONDS, _STACK_EXPERTS = 0.3e-3, 6
+"""The wait for a stack of misses that are converted or uploaded (0.2 to 0.35 ms there), and the experts of a full stack in Q4_K."""
+_CONVERSION_SECONDS, _CONVERSION_PASSES = 1e-3, 20
+"""Estimates for a GPU that converts GGUF blocks: the launch of a stack's 300 operations, and its memory traffic in sizes of the
+result."""
+_CPU_CONVERSION_BYTES_PER_SECOND = 1.5e8
+"""Measured without the CPU kernels, with Q4_K."""
+_SLOT_UPLOAD_BYTES_PER_SECOND = 6e9
+"""Half the rate of a laptop's PCIe 4.0 x8, because the bytes are first copied within the RAM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +87,33 @@ def cached_expert_speed(node: NodeCard, card: ModelCard, expert_slots: int) -> N
     """
     if not expert_slots:
         return None
-    speed, experts = node_rates(node, card).layers, max(expert_slots, *(layer.experts for layer in card.layers))
-    reading = (1 - expert_slots / experts) / _disk_rate(node.disk_read_bytes_per_second)
+    rates, layer = node_rates(node, card), max(card.layers, key=lambda each: each.experts)
+    speed, work = rates.experts or rates.layers, layer_work(layer, node.arithmetic, 2)
+    missed = 1 - expert_slots / max(expert_slots, layer.experts)
+    byte_seconds, stack_seconds = _filling_seconds(node, card, speed)
+    reading = missed * (1 / _disk_rate(node.disk_read_bytes_per_second) + byte_seconds)
     unpacking = reading + (1 / speed.pass_bytes_per_second if speed.pass_bytes_per_second else 0.0)
-    stream = 1 / (reading + 1 / speed.stream_bytes_per_second)
-    return replace(speed, stream_bytes_per_second=stream, pass_bytes_per_second=unpacking and 1 / unpacking)
+    unpacking += missed * stack_seconds / (_STACK_EXPERTS * max(1.0, work.expert_bytes))
+    all_hit = math.prod([1 - missed] * work.experts_per_token)
+    waiting = 0.0 if node.is_cpu else _ROUTER_WAIT_SECONDS + (1 - all_hit) * stack_seconds
+    return replace(
+        speed,
+        stream_bytes_per_second=1 / (reading + 1 / speed.stream_bytes_per_second),
+        pass_bytes_per_second=unpacking and 1 / unpacking,
+        layer_overhead_seconds=speed.layer_overhead_seconds + waiting,
+    )
+
+
+def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple[float, float]:
+    """What misses take besides their reads: for each byte, and for each stack. Nothing if they are read into their slots."""
+    converts = card.weight_kind in BLOCK_KINDS and not node.arithmetic.has_kernels
+    if node.is_cpu:
+        return converts / _CPU_CONVERSION_BYTES_PER_SECOND, 0.0
+    if not (converts or node.has_discrete_gpu):
+        return 0.0, 0.0
+    uploading = node.has_discrete_gpu / _SLOT_UPLOAD_BYTES_PER_SECOND
+    converting = converts * _CONVERSION_PASSES / speed.stream_bytes_per_second
+    return uploading + converting, _STACK_WAIT_SECONDS + converts * _CONVERSION_SECONDS
 
 
 def mlx_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:

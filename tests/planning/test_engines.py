@@ -13,6 +13,7 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.planning.chunks import chunk_cost
 from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.engines import BOTH, LLAMA_ALONE
 from meshinfer.planning.llama_memory import LlamaNeeds
@@ -23,6 +24,7 @@ from meshinfer.planning.offloads import Offloads
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, predict_placement, validate_placement
 from meshinfer.planning.pool_sizes import longest_context
+from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.repair import repairs
 from meshinfer.planning.rows import IMPOSSIBLE
@@ -201,6 +203,61 @@ def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
     ]
     assert "the mesh has 11.00 GiB free" in refusal(EXPERTS, further, disk_experts="now")
     assert seats(EXPERTS, main, further, engine="llama") == dict.fromkeys(("main", "second"), "llama.cpp on RTX")
+
+
+def on_a_gpu(platform: str, name: str = "gpu") -> NodeCard:
+    """24 GB, with equal speeds of dense layers in both engines."""
+    device = Device("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000))
+    more: dict[str, Any] = {"kv_formats": True, "fails_over_to_disk": True, "disk_read_bytes_per_second": 3e9}
+    node = node_card(name, 23 * GIB, platform=platform, speeds=speeds(900, 70_000, "q4g32"), tensor_groups=True, **more)
+    node = with_llama(node, replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM"), device)
+    return replace(node, pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
+
+
+def predicted(card: ModelCard, placement: Placement, *nodes: NodeCard) -> Prediction:
+    return predict_placement(placement, mesh(*nodes), card, Workload(8192, 1, prompt_tokens=4096), 512)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    ("card", "kind", "is_slow"),
+    [(EXPERTS, "q4_k", True), (EXPERTS, "q8g64", True), (EXPERTS, "mxfp4", False), (SMALL, "q4_k", False)],
+)
+def test_cuda_prefills_affine_experts_token_by_token(card: ModelCard, kind: str, is_slow: bool, ranks: int):
+    card = replace(card, weight_kind=kind)
+    pcs, macs = ([on_a_gpu(platform, f"n{rank}") for rank in range(ranks)] for platform in ("Linux", "Darwin"))
+    own = tuple(Seat(node.node_id, 0, card.layer_count, rank, ranks) for rank, node in enumerate(pcs))
+    placement = replace(best(card, pcs[0], engine="mlx").placement, seats=own)
+    cuda, metal = (predicted(card, placement, *nodes).stages[0] for nodes in (pcs, macs))
+    assert cuda.compute_seconds == pytest.approx(metal.compute_seconds), "calibration already covers a decode step"
+    expected = 512 * (card.layer_count - 1) * 8 * card.layers[0].expert.packed_bytes / 900e9 / ranks if is_slow else 0
+    assert cuda.chunk_seconds - metal.chunk_seconds == pytest.approx(expected, rel=0.05)
+    token_seconds = [chunk_cost(card, placement, nodes).token_seconds for nodes in (pcs, macs)]
+    assert (token_seconds[0] > 5 * token_seconds[1]) == is_slow
+
+
+def test_llama_cpp_gets_affine_experts_on_cuda():
+    assert best(EXPERTS, on_a_gpu("Linux")).placement.engines == ("llama",)
+    assert best(replace(EXPERTS, weight_kind="mxfp4_gguf"), on_a_gpu("Linux")).placement.engines == ("mlx",)
+    assert best(SMALL, on_a_gpu("Linux")).placement.engines == ("mlx",)
+
+
+def test_experts_from_the_disk_cost_waits_uploads_and_conversions():
+    def beyond_reading(node: NodeCard, kind: str) -> float:
+        """Seconds per layer of a decode step, with half of the experts in slots."""
+        card = replace(EXPERTS, weight_kind=kind)
+        resident = best(card, node, engine="mlx").placement
+        seat = replace(resident.seats[0], offload=Offload(disk_expert_layers=48, expert_slots=64))
+        on_disk, in_memory = (predicted(card, each, node) for each in (replace(resident, seats=(seat,)), resident))
+        return (on_disk.tpot_seconds - in_memory.tpot_seconds) / 48 - 4 * card.layers[0].expert.packed_bytes / 3e9
+
+    mac, pc = on_a_gpu("Darwin"), on_a_gpu("Linux")
+    with_kernels = replace(PC, disk_read_bytes_per_second=3e9)
+    assert beyond_reading(with_kernels, "q4_k") == pytest.approx(0, abs=1e-4)
+    assert beyond_reading(replace(with_kernels, keeps_weights=False, speeds=()), "q4_k") > 0.01
+    assert 48 * beyond_reading(mac, "q4g32") == pytest.approx(0.035 * 48 / 40, rel=0.1), "as published for 40 layers"
+    assert beyond_reading(mac, "q4_k") > beyond_reading(mac, "q4g32") + 1e-3
+    assert beyond_reading(pc, "q4_k") > beyond_reading(pc, "q4g32") + 1e-3 > beyond_reading(mac, "q4g32") + 2e-3
 
 
 def test_experts_stay_on_the_disk_only_on_request_and_only_as_many_as_needed():

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import msgspec
 import psutil
 import pytest
 
@@ -25,16 +26,20 @@ from meshinfer.models.catalogue import KNOWN, KnownModel
 from meshinfer.planning.memory import activation_bytes, fuses_attention
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.planner import plan
+from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
 from meshinfer.serving.machine.usable_memory import children_bytes
+from meshinfer.serving.seats.runner_orders import _in_flight
 from meshinfer.system import memory as available_memory
 from meshinfer.system.memory import peak_resident_bytes, resident_bytes
 from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.codec import decode, encode
 
 # --- a Mac ------------------------------------------------------------------------------------------
 
@@ -148,7 +153,7 @@ def test_missing_system_calls_leave_psutils_figures(mac: Mac, monkeypatch: pytes
 
 async def on_a_card(monkeypatch: pytest.MonkeyPatch, settings: Settings, ram_gib: int, card_gib: int) -> MachineFacts:
     """The facts of a machine whose desktop takes 1 GiB of the card."""
-    gpu = Gpu(0, "GPU-a", "NVIDIA", card_gib * GIB, (card_gib - 1) * GIB)
+    gpu = Gpu(0, "GPU-a", "NVIDIA", card_gib * GIB, (card_gib - 1) * GIB, capability=7.5)
 
     async def ask(_home: Path) -> EngineFacts:
         return EngineFacts(gpu.name, False, gpu.free_bytes)
@@ -180,7 +185,7 @@ async def test_a_discrete_gpu_offers_its_own_memory(
 ) -> None:
     (tmp_path / FILE_NAME).write_text('memory = "25%"')
     machine = await on_a_card(monkeypatch, with_values(settings_of(tmp_path), [f"memory={memory}"]), ram_gib, card_gib)
-    assert machine.memory_total_bytes == card_gib * GIB
+    assert (machine.memory_total_bytes, machine.compute_capability) == (card_gib * GIB, 7.5)
     assert machine.memory_usable_bytes == pytest.approx(offered_gib * GIB, abs=MIB)
 
 
@@ -310,6 +315,45 @@ def test_attention_scores_count_where_gpus_compute_them_whole(
     assert (activation_bytes(card, 32_768, 1, Arithmetic.AS_STORED, 512) < scores) == is_fused
     assert fuses_attention(card, Arithmetic.FLOAT32_OVER_STORED)
     assert not fuses_attention(card, Arithmetic.FLOAT32)
+
+
+@pytest.mark.parametrize(
+    ("capability", "changes", "is_fused"),
+    [
+        (7.5, {}, False),
+        (8.0, {}, True),
+        (0.0, {}, True),
+        (7.5, {"computes_float32": True, "keeps_weights": True}, True),  # its GPU has failed
+    ],
+)
+def test_a_gpu_before_ampere_reserves_attention_scores_and_limits_its_chunks(
+    capability: float, changes: dict[str, Any], is_fused: bool
+) -> None:
+    card, workload = card_of(Shape(4, 1024, 4096, 32, 1, 128, 1000, True)), Workload(32_768, 1)
+    node = node_card("pc", 6 * GIB, platform="Linux", compute_capability=capability, **changes)
+    topology = Topology.of([node], ())
+    found = plan(topology, card, workload, Constraints()).plans[0]
+    assert (found.memory[0].activation_bytes < 2 * GIB) == is_fused
+
+    small = replace(node, memory_usable_bytes=2 * GIB)
+    assert bool(plan(Topology.of([small], ()), card, workload, Constraints()).plans) == is_fused
+    assert fits_in_order(card, 32_768, 1, [small], 512) == is_fused
+
+    this_node: Any = SimpleNamespace(
+        mesh=SimpleNamespace(topology=lambda: topology),
+        settings=Settings(),
+        own_card=lambda: node,
+        speculates=lambda _placement: False,
+    )
+    held: Any = SimpleNamespace(placement=found.placement, card=card, key=SimpleNamespace(seat_index=0))
+    assert (steps := _in_flight(this_node, held)) is not None
+    assert steps.fuses_attention == is_fused, "the scheduler limits tokens × position by this"
+
+
+def test_a_card_without_a_compute_capability_decodes() -> None:
+    earlier = msgspec.to_builtins(node := node_card("pc", GIB))
+    del earlier["compute_capability"]
+    assert decode(NodeCard, encode(earlier)) == node
 
 
 def test_sampling_on_a_gpu_counts_where_it_exceeds_a_prefill_chunk() -> None:

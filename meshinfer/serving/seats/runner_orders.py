@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from meshinfer.models.formats.extras import VLM
@@ -25,6 +26,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
     settings, own = this_node.settings, this_node.own_card()
     chunk_tokens = placement.chunk_tokens or settings.prefill_chunk_tokens
     terms = placement.context_tokens, placement.concurrency, own.arithmetic, chunk_tokens
+    working = partial(activation_bytes, lacks_fused_prefill=own.lacks_fused_prefill)
     return LoadSeat(
         model_path=str(path),
         instance_id=key.instance_id,
@@ -34,7 +36,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
         bind_host=settings.channel_host,
         prefill_chunk_tokens=settings.prefill_chunk_tokens,
         memory_limit_bytes=own.memory_usable_bytes,
-        prefill_bytes=activation_bytes(with_kv_format(card, placement.kv_format), *terms) if card else 0,
+        prefill_bytes=working(with_kv_format(card, placement.kv_format), *terms) if card else 0,
         in_flight=_in_flight(this_node, held),
         draft_path=str(draft_path or ""),
         working_bytes=_working_bytes(this_node, held),
@@ -83,8 +85,9 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     fuses = all(
         placement.kv_format != "f32"  # llama.cpp's flash attention has no float32
         if placement.engine_of(seat) == LLAMA_ENGINE
-        else fuses_attention(held.card, topology.by_id[seat.node_id].arithmetic)
+        else fuses_attention(held.card, node.arithmetic, node.lacks_fused_prefill)
         for seat in placement.seats
+        for node in [topology.by_id[seat.node_id]]
     )
     compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
