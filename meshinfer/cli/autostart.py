@@ -86,12 +86,19 @@ def is_home_agent(url: str, home: Path | None) -> bool:
 
 
 def provide_model(
-    name: str, url: str, api_key: str, home: Path | None, *, must_fit: bool = False, form: str = ""
+    name: str,
+    url: str,
+    api_key: str,
+    home: Path | None,
+    *,
+    must_fit: bool = False,
+    form: str = "",
+    experts_on_disk: bool = False,
 ) -> str:
     """The id of the model that `name` means, or the name of an own model. Missing weights are pulled to the node at `url`.
 
     With `must_fit`, a model that is larger than the mesh's memory is refused before its download. `form` is the form of
-    a catalogue's model to pull, instead of the fastest one.
+    a catalogue's model to pull, instead of the fastest one. With `experts_on_disk`, that one need not fit.
 
     Raises:
         MeshinferError: the name is unknown or ambiguous, or the pull fails.
@@ -117,7 +124,8 @@ def provide_model(
     model = what if meant else found.get(what, what)
     if model not in names.held or (names.is_unlisted(model) and not (meant and meant.own)):
         if not meant and (alias := open_alias(name, what)):
-            return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own, must_fit=True)
+            fit = {"must_fit": not experts_on_disk, "experts_on_disk": experts_on_disk}
+            return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own, **fit)
         model = pull(what)
     if is_own:
         advise_if_slow(model, url, api_key, home)

@@ -203,7 +203,7 @@ def run(
     question = None if only_loads else read_question(prompt or [])
     url = provide_agent(api, home, api_key)
     model = provide_model(
-        model, url, api_key, home, must_fit=not experts_on_disk, form=form_for(engine, experts_on_disk)
+        model, url, api_key, home, must_fit=not experts_on_disk, form=form_for(engine), experts_on_disk=experts_on_disk
     )
     dials = Dials(url, api_key, model, max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive, prefers_greedy=True)

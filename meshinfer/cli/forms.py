@@ -23,7 +23,7 @@ from meshinfer.config import Settings
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.models.forms import ChosenForm, chosen_form, error_of_both, fallback_note, files_at_hand, is_unavailable
-from meshinfer.planning.model_form import MLX_FORM
+from meshinfer.planning.model_form import GGUF_FORM, MLX_FORM
 from meshinfer.system import nvidia
 from meshinfer.system.cpu import usable_cores
 from meshinfer.system.host import gpu_api, has_symbol_interposition
@@ -60,6 +60,7 @@ def with_form(
     wanted: str = "",
     offers_llama: bool = False,
     must_fit: bool = False,
+    experts_on_disk: bool = False,
 ) -> _Result:
     """Call `action` with the id of the form that suits the mesh, and with the other one's if the hub refuses that.
 
@@ -72,8 +73,11 @@ def with_form(
         wanted: take the form of this name.
         offers_llama: the agent is this machine's, so llama.cpp is offered if it would be many times faster here.
         must_fit: raise NoRoom if no form fits.
+        experts_on_disk: take a form whose experts can stay on the disk, if it does not fit otherwise.
     """
     chosen = None if wanted else chosen_forms(url, api_key, home, alias).get(alias)
+    if experts_on_disk and not (wanted or (chosen and chosen.suits_disk)):
+        chosen, wanted = None, GGUF_FORM
     if chosen and must_fit:
         chosen.require_fit()
     is_slow_here = offers_llama and chosen and chosen.needs_llama and _own_ids(url, api_key) & {*chosen.needs_llama}
@@ -173,6 +177,7 @@ def own_card(home: Path | None) -> NodeCard:
         extras=extras,
         kv_formats=True,
         reads_gguf=True,
+        fails_over_to_disk=settings.failover_to_disk,
         devices=tuple(devices),
     )
     return _with_vram(card, settings) if card.has_discrete_gpu or len(devices) > 1 else card

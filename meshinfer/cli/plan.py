@@ -154,7 +154,7 @@ def plan(
             return get(url, api_key, "/instance/previews", {"model_id": model_id, **params})
 
     if model not in held and (alias := open_alias(typed, model)):
-        answer = with_form(alias, preview, url, api_key, home, wanted=form_for(engine, experts_on_disk))
+        answer = with_form(alias, preview, url, api_key, home, wanted=form_for(engine), experts_on_disk=experts_on_disk)
     else:
         answer = preview(model)
     if as_json:

@@ -73,7 +73,16 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
     # For MLX, a hybrid's other form is better: only that has images, adapters and tensor groups there.
     runs_on_mlx = gguf["architecture"] in ARCHITECTURES and not ARCHITECTURES[gguf["architecture"]].is_hybrid
     return (
-        ModelForm(MLX_FORM, ModelId(row["model_id"]), row["size_bytes"], MLX_ALONE, row.get("extra", ""), active),
+        ModelForm(
+            MLX_FORM,
+            ModelId(row["model_id"]),
+            row["size_bytes"],
+            MLX_ALONE,
+            row.get("extra", ""),
+            active,
+            is_mxfp4="MXFP4" in row["model_id"],
+            has_resident_experts=gguf["architecture"].startswith("inkling"),
+        ),
         ModelForm(
             GGUF_FORM,
             ModelId(with_tag(*gguf["name"].split(":"))),
@@ -83,6 +92,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
             active,
             splits=gguf.get("splits", VERDICTS[gguf["architecture"]] == "splits"),
             grows_on_mlx=not gguf["name"].endswith(":MXFP4"),
+            is_mxfp4=":MXFP4" in gguf["name"],
         ),
     )
 

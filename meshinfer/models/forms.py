@@ -16,6 +16,7 @@ from meshinfer.models.catalogue import FORMS, about_form, held_as, in_held_form
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.sources.other_stores import found_models
 from meshinfer.models.store import ModelStore
+from meshinfer.planning.disk_experts import slot_counts
 from meshinfer.planning.form_choice import choose_form
 from meshinfer.planning.model_form import FormName
 from meshinfer.planning.preview_texts import names
@@ -40,6 +41,8 @@ class ChosenForm:
     """Nodes on which the installation of llama.cpp would make the model many times faster, or make it fit."""
     refusal: str = ""
     """If no form fits into the mesh's memory: a sentence that says so, and what would fit."""
+    suits_disk: bool = False
+    """Whether it is also the form for `--experts-on-disk`. If not, only llama.cpp can read them from the disk on this mesh."""
 
     def require_fit(self) -> None:
         """Raise NoRoom if the download would be of no use."""
@@ -72,7 +75,9 @@ def chosen_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
     for held in (stored_in(topology), coming):
         for form in (mlx, gguf):
             if model_id := held_as(form.model_id, held):
-                return ChosenForm(alias, form.name, model_id, form.size_bytes, about_form(alias, form.name))
+                return ChosenForm(
+                    alias, form.name, model_id, form.size_bytes, about_form(alias, form.name), suits_disk=True
+                )
     choice = choose_form(topology, mlx, gguf, at_hand)
     form, other = (mlx, gguf) if choice.form == mlx else (gguf, mlx)
     note = f"{alias}: the {form.title} form is taken, because {choice.why}. `{alias}:{other.name}` names the other."
@@ -85,9 +90,10 @@ def chosen_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
     about = about_form(alias, form.name)
     fallback_id = other.model_id if choice.other_fits else None
     refusal = "" if choice.fits or form.model_id in at_hand else _refusal(alias, form.size_bytes, topology)
-    return ChosenForm(
-        alias, form.name, form.model_id, form.size_bytes, about, note, fallback_id, choice.needs_llama, refusal
-    )
+    needs_disk = form == mlx and form.active_weights and not choice.fits
+    suits_disk = not needs_disk or bool(slot_counts(form.estimated_card(), topology.nodes))
+    terms = about, note, fallback_id, choice.needs_llama, refusal, suits_disk
+    return ChosenForm(alias, form.name, form.model_id, form.size_bytes, *terms)
 
 
 def _refusal(alias: str, size_bytes: int, topology: Topology) -> str:

@@ -21,8 +21,11 @@ _CONVERTED_SHARE, _NARROWED_SHARE = 0.4, 0.2
 """What MLX without the CPU kernels adds to the size of Q4_K_M, and what a GPU saves of that."""
 
 
-def form_for(engine: str | None, experts_on_disk: bool) -> str:
-    """The form that suits a user who has chosen this engine, or experts on the disk. Empty if either form does."""
+def form_for(engine: str | None, experts_on_disk: bool = False) -> str:
+    """The form that suits a user who has chosen this engine. Empty if either form does.
+
+    Pass `experts_on_disk` only if MLX cannot read them from there (`ChosenForm.suits_disk`).
+    """
     return MLX_FORM if engine == DEFAULT_ENGINE else GGUF_FORM if engine == LLAMA_ENGINE or experts_on_disk else ""
 
 
@@ -42,6 +45,9 @@ class ModelForm:
     splits: bool = True
     grows_on_mlx: bool = False
     """Whether MLX converts its weights to larger ones where it has no CPU kernels."""
+    is_mxfp4: bool = False
+    has_resident_experts: bool = False
+    """As in `ModelCard`."""
 
     @property
     def title(self) -> str:
@@ -79,10 +85,11 @@ class ModelForm:
             float_bytes_per_element=2,
             intermediate_size=4 * _HIDDEN,
             attention_heads=_HEADS,
-            weight_kind="q4_k" if is_gguf else "q4g64",
+            weight_kind="mxfp4" if self.is_mxfp4 else "q4_k" if is_gguf else "q4g64",
             extra=self.extra,
             engines=tuple(EngineCard(engine, cut_points) for engine in self.engines if is_gguf),
             mixes_engines=len(self.engines) > 1,
+            has_resident_experts=self.has_resident_experts,
         )
 
     def _stored(self, size_bytes: int) -> TensorBytes:

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import forms
+from meshinfer.api.model_names import ModelNames
+from meshinfer.base.errors import NoRoom
+from meshinfer.cli import autostart, forms
 from meshinfer.cli.agent_lookup import store_of
 from meshinfer.cli.app import app
 from meshinfer.cli.engine import extras
@@ -138,6 +140,29 @@ def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Ma
     assert (result.exit_code, machine.hub.served) == (1, [])
     assert "the largest model that fits is" in " ".join(result.stderr.split())
     assert machine.run("pull", "llama-3.3-70b:mlx").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("alias", "card", "form"),
+    [
+        ("qwen3.6-35b-a3b", replace(without_llama(macbook()), fails_over_to_disk=True), "mlx"),
+        ("qwen3.6-35b-a3b", replace(macbook(), fails_over_to_disk=False), "mlx"),
+        ("qwen3.6-35b-a3b", macbook("an earlier release"), "gguf"),
+        ("qwen3.6-35b-a3b", replace(windows_laptop(), fails_over_to_disk=True), "gguf"),
+        ("inkling-2-mini", replace(macbook(), fails_over_to_disk=True, extras=("llama", "vlm")), "gguf"),
+    ],
+)
+def test_experts_on_disk_take_the_mlx_form_where_mlx_reads_them(
+    alias: str, card: NodeCard, form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    chosen = {alias: chosen_form(alias, Topology.of([card], ()))}
+    monkeypatch.setattr(forms, "chosen_forms", lambda *_: chosen)
+    monkeypatch.setattr(autostart, "mesh_names", lambda *_: ModelNames([]))
+    monkeypatch.setattr(autostart, "pull_by_agent", lambda _url, _key, body: body["model"])
+    with pytest.raises(NoRoom):
+        autostart.provide_model(alias, "no agent", "", tmp_path)
+    pulled = autostart.provide_model(alias, "no agent", "", tmp_path, experts_on_disk=True)
+    assert pulled == parse_model_name(f"{alias}:{form}")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="MLX's CUDA build")

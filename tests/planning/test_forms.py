@@ -76,6 +76,13 @@ def test_macs_keep_the_mlx_form_of_every_model_and_windows_gets_gguf() -> None:
     assert {choice(alias, WIN).form.name for alias in FORMS} == {"gguf"}
 
 
+def test_cuda_gets_the_gguf_form_of_affine_experts() -> None:
+    roomy = replace(CUDA_PC, memory_usable_bytes=23 * GIB, speeds=speeds(350, 12_000, "q4g64"))
+    roomy = replace(roomy, devices=(roomy.devices[0], replace(roomy.devices[1], memory_bytes=24 * GIB)))
+    forms = [choice(alias, roomy).form.name for alias in ("qwen3-30b-a3b", "gpt-oss-20b", BOTH_ENGINES)]
+    assert forms == ["gguf", "mlx", "mlx"]
+
+
 def test_gguf_is_taken_if_the_memory_of_a_windows_node_is_needed() -> None:
     assert choice("gemma-4-31b", MAC, WIN).why == "it runs many times faster on macbook and win"
 
