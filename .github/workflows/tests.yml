@@ -5,6 +5,7 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -31,10 +32,10 @@ jobs:
       - run: sudo -E env "PATH=$PATH" .ci/run # network namespaces need root
 
   macos:
-    name: macOS, quick tests and self-test
+    name: macOS, installer, quick tests and self-test
     runs-on: macos-15
     continue-on-error: ${{ github.ref_type == 'tag' }} # an untried platform blocks no release
-    timeout-minutes: 30
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,7 +43,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: ./scripts/test --quick
+      - name: Installer
+        run: ./scripts/install # first, so that it has to make the environment
+      - name: Quick tests
+        if: ${{ !cancelled() }}
+        run: ./scripts/test --quick
+      - name: Experts on disk
+        if: ${{ !cancelled() }}
+        run: ./scripts/test tests/engine/mlx/test_expert_cache.py
       - name: Self-test
         if: ${{ !cancelled() }} # its report helps most when the tests have failed
         run: .venv/bin/meshinfer doctor --self-test
