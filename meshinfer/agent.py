@@ -188,6 +188,7 @@ async def _run_until_left(
 async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     settings, network, mesh, start = agent.setup.settings, agent.network, agent.network.mesh, nursery.start_soon
     start(agent.hardware.run, name="hardware")
+    start(network.dark_wakes.run, name="dark wakes")
     await nursery.start(network.transport.run, name="transport")
     await nursery.start(mesh.run, name="mesh")
     start(_follow_invitations, mesh, settings, agent.setup.membership, network.keyring, name="invitations")

@@ -52,6 +52,7 @@ from meshinfer.serving.peer_tokenizers import MeshTextLibrary
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.dark_wake import DarkWakes
 from meshinfer.system.host import host_name
 from meshinfer.system.power import battery
 from meshinfer.text.text_process import TextProcesses, vocabulary_difference
@@ -136,6 +137,7 @@ class AgentNetwork:
     def __init__(self, setup: AgentSetup, store: ModelStore, parts: PartStore) -> None:
         settings, key = setup.settings, setup.membership.key
         self.shared_port, self.keyring = SharedPort(), Keyring(key)
+        self.dark_wakes = DarkWakes()
         self.transport = Libp2pTransport(
             Libp2pSettings(
                 home=settings.home,
@@ -143,6 +145,7 @@ class AgentNetwork:
                 listen_host=settings.listen_host,
                 listen_port=settings.listen_port,
                 include_loopback=settings.loopback,
+                is_asleep=self.dark_wakes.is_asleep,
             ),
             self.shared_port,
             self.keyring,
@@ -170,6 +173,7 @@ class AgentNetwork:
             settings.discovery,
             settings.probe_bytes_per_hour,
             checks_lan=not settings.listen_host.startswith("127."),
+            is_asleep=self.dark_wakes.is_asleep,
         )
         router = Router(self.transport, self.shared_port, self.keyring)
         self.mesh = Mesh(self.transport, self.own_card, mesh_settings, random.Random(), probes, router, self.roster)  # noqa: S311 - spreads retries

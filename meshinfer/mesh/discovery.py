@@ -28,6 +28,7 @@ from typing import Literal
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.responder import Announced, Responder, can_be_used, why_unheard
@@ -87,6 +88,7 @@ class DiscoverySchedule:
 
 RECHECK_SECONDS = 5.0
 """Interval of the check for changed interfaces. Listing them takes 0.1 ms."""
+_ASLEEP_POLL_SECONDS = 0.5
 UNHEARD_SECONDS = 10.0
 """Time in which this node must hear its own announcement, which takes some milliseconds. Raising it delays the
 advice."""
@@ -207,6 +209,8 @@ class Discovery:
     _other_meshes: set[str] = field(default_factory=set[str])
     _heard_itself: bool = False
     roster: RosterKeeper | None = None
+    is_asleep: Callable[[], bool] = lambda: False
+    """In a dark wake, other nodes would hear this one, fail to connect, and blame a firewall."""
 
     async def run(self) -> None:
         """Announce and listen until cancelled."""
@@ -219,6 +223,11 @@ class Discovery:
         overslept_seconds = 0.0
         try:
             while True:
+                if self.is_asleep():
+                    await _close(responder)
+                    responder = None
+                    await wait_until(lambda: not self.is_asleep(), _ASLEEP_POLL_SECONDS)
+                    schedule.failed()
                 if self.roster and self.roster.mesh_id != self.own.mesh_id:
                     self.own = replace(self.own, mesh_id=self.roster.mesh_id)
                     schedule.failed()  # the record has to be announced again

@@ -82,9 +82,11 @@ them."""
 class MembershipDriver:
     """The only caller of `Membership.handle`."""
 
-    def __init__(self, membership: Membership, perform: Callable[[Effect], None]) -> None:
-        """`perform` carries out an effect at once."""
-        self._membership, self._perform = membership, perform
+    def __init__(
+        self, membership: Membership, perform: Callable[[Effect], None], is_asleep: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`perform` carries out an effect at once. While the machine `is_asleep`, this node keeps resuming."""
+        self._membership, self._perform, self._is_asleep = membership, perform, is_asleep
         self._wakeup_changed = ChangeSignal()
         """Notified when the next wake-up time has changed."""
         self._last_run = math.inf
@@ -117,6 +119,8 @@ class MembershipDriver:
             log.log(level, "this node was suspended or blocked for %.1f s", late)
             self._resuming.stood_still(late, now, in_company=bool(self._membership.alive_or_suspect()))
             self._handle(Late(late), now)
+        if self._is_asleep():
+            self._resuming.stood_still(math.inf, now, in_company=bool(self._membership.alive_or_suspect()))
         if isinstance(event, Connected | PingAnswered):
             self._resuming.heard(now)
         self._handle(event, now)

@@ -18,7 +18,7 @@ import logging
 import math
 import random
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -117,6 +117,8 @@ class MeshSettings:
     """See `Settings.probe_bytes_per_hour`."""
     checks_lan: bool = False
     """Warn if this machine's system refuses the local network. It uses real sockets, so simulations leave it off."""
+    is_asleep: Callable[[], bool] = lambda: False
+    """Whether this machine is in a dark wake. The node then announces nothing, and counts as resuming."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +183,7 @@ class Mesh:
             own_card.update(routes=True)
         self._roster = roster
         self._membership = Membership()
-        self._driver = MembershipDriver(self._membership, self._perform)
+        self._driver = MembershipDriver(self._membership, self._perform, settings.is_asleep)
         self._view = View(sign(own_card.card, (), transport.sign))
         self._pinger = Pinger(transport, self._on_ping)
         self._gossip = Gossip(
@@ -380,6 +382,7 @@ class Mesh:
                         is_alone=lambda: not self._transport.peers(),
                         is_explained=lambda: self._own_card.card.warning.startswith(REFUSED),
                         roster=self._roster,
+                        is_asleep=self._settings.is_asleep,
                     )
                     nursery.start_soon(discovery.run, name="discovery")
                 task_status.started()
@@ -517,7 +520,9 @@ class Mesh:
         self._unreached.forget(peers | self._roster.removed if self._roster else peers)
         other, warning = self._unreached.oldest(now), ""
         is_outcast = self._roster is not None and self._roster.is_outcast
-        if other and not is_outcast and not own.warning.startswith((REFUSED, BLOCKED)):  # those name the cause
+        if (
+            other and not (is_outcast or self._settings.is_asleep()) and not own.warning.startswith((REFUSED, BLOCKED))
+        ):  # those name the cause
             warning = no_path(own.name, other.name, own.platform, other.platform)
         if warning != self._no_path:
             self._no_path = warning

@@ -234,8 +234,9 @@ class Connections:
         silence_seconds: float,
         ping_timeout_seconds: float,
         shared_port: SharedPort | None = None,
+        is_asleep: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._swarm, self._admission = swarm, admission
+        self._swarm, self._admission, self._is_asleep = swarm, admission, is_asleep
         self._shared_port = shared_port or SharedPort()
         self._silence_seconds, self._ping_timeout_seconds = silence_seconds, ping_timeout_seconds
         self._links: dict[IMuxedConn, CountedTcp] = {}
@@ -258,6 +259,9 @@ class Connections:
 
     async def accept(self, stream: trio.SocketStream) -> None:
         """Handle an inbound connection until it ends. Never raises, so that no client can stop the listener."""
+        if self._is_asleep():
+            await trio.aclose_forcefully(stream)
+            return
         try:
             tcp = CountedTcp(stream)
         except OSError:
@@ -308,6 +312,9 @@ class Connections:
         self, stream: trio.SocketStream, place: str, expected: ID | None, relay: NodeId | None = None
     ) -> MemberConnection:
         """As `dial`, over a socket that is connected to `place`."""
+        if self._is_asleep():
+            await trio.aclose_forcefully(stream)
+            raise PeerLost("this laptop is asleep", do="open its lid")
         try:
             tcp = CountedTcp(stream)
         except OSError as error:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -110,6 +110,8 @@ class Libp2pSettings:
     ping_timeout_seconds: float = 2.0
     """How long the peer may take to send anything after a ping. Raising it detects stopped processes later; lowering it
     disconnects busy ones."""
+    is_asleep: Callable[[], bool] = lambda: False
+    """While this is true, no connection opens (`system.dark_wake`). Peers have closed the earlier ones during the sleep."""
 
 
 @dataclass(eq=False, slots=True)
@@ -172,6 +174,7 @@ class Libp2pTransport:
             silence_seconds=settings.silence_seconds,
             ping_timeout_seconds=settings.ping_timeout_seconds,
             shared_port=shared_port,
+            is_asleep=settings.is_asleep,
         )
         self._topic = topic_of(settings.mesh_key.mesh_id)
         self._pubsub, self._router = make_gossip(self._host, self._topic)
