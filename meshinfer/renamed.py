@@ -428,6 +428,7 @@ RENAMED = {
     "serving.sessions:RETRY_SECONDS": "serving.sessions.attempts:RETRY_SECONDS",
     "serving.sessions:SIGN_SECONDS": "serving.sessions.attempts:KEEP_ALIVE_SECONDS",
     "serving.sessions:SILENCE_SECONDS": "serving.sessions.answering:SILENCE_SECONDS",
+    "serving.absences:GAPS_SECONDS": "retired.sessions:GAPS_SECONDS",
     "serving.placement.demand:Use": "retired.sessions:Use",
     "api.embeddings.job:log": "api.generation:log",
     "api.images.reader:log": "api.generation:log",

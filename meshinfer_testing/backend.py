@@ -44,6 +44,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.images import ImageLayout, ImageRun
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
@@ -134,6 +135,7 @@ class FakeBackend:
         self.unready = ""
         """Why the backend is not ready; empty if it is."""
         self.missing: list[MemberEntry] = []
+        self.interrupted: list[Interruption] = []
         """Nodes that are not alive."""
         self.context_tokens: int | None = None
         """The longest conversation that the mesh's memory holds; None: the model's limit."""
@@ -190,6 +192,9 @@ class FakeBackend:
 
     def members(self) -> tuple[MemberEntry, ...]:
         return tuple(self.missing)
+
+    def interruptions(self) -> Sequence[Interruption]:
+        return tuple(self.interrupted)
 
     def warnings(self) -> tuple[Warned, ...]:
         return tuple(self.warned)

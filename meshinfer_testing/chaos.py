@@ -15,9 +15,11 @@ proves nothing, whatever its clients saw.
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from itertools import product
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
@@ -29,6 +31,10 @@ HOUR_SECONDS = 3600.0
 FREED_SECONDS = 12.0
 """An origin that stops or is cut off leaves the view after 3 s, or 7 s on a slow network. Then it has another 5 s to come
 back (`serving.seats.held_runner`)."""
+LEAST_SLEEP_SECONDS = 10.0
+"""Between two wakes of a closed Mac."""
+WAKES = (2, 12), (2, 29), (10, 29), (45, 80), (45, 120)
+"""Their lengths and intervals in seconds."""
 
 Deed = Literal[
     "kill",
@@ -120,6 +126,26 @@ session is open again. placing: between the first lease and the last commit of t
 
 
 @dataclass(frozen=True, slots=True)
+class Wakes:
+    """A closed Mac's brief returns. The run's seed draws each length and each interval from these bounds."""
+
+    seconds: tuple[float, float] = 2.0, 45.0
+    interval_seconds: tuple[float, float] = 12.0, 120.0
+    """From the start of one to the start of the next."""
+
+    @classmethod
+    def every(cls, interval_seconds: float, seconds: float) -> Wakes:
+        return cls((seconds, seconds), (interval_seconds, interval_seconds))
+
+    def draw(self, rng: random.Random) -> tuple[float, float]:
+        """The seconds of one sleep, and of the wake after it."""
+        interval = rng.uniform(*self.interval_seconds)
+        least, most = self.seconds
+        awake = rng.uniform(least, max(least, min(most, interval - LEAST_SLEEP_SECONDS)))
+        return interval - awake, awake
+
+
+@dataclass(frozen=True, slots=True)
 class Fault:
     deed: Deed
     part: Part
@@ -128,6 +154,8 @@ class Fault:
     """Time until the fault is undone: a killed node is restarted, a stopped one resumed, a cut healed. Infinite: never."""
     later_seconds: float = 0.0
     """Time from its moment until it is made. Only the simulation has it."""
+    wakes: Wakes | None = None
+    """For `stop`, in the simulation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,7 +353,7 @@ def gap_scenarios() -> tuple[Scenario, ...]:
 
 def disk_scenarios() -> tuple[Scenario, ...]:
     """As `gap_scenarios`, for a model that fails over to experts on a disk. A silent node causes the switch after 30 s, and a
-    killed one after 5 s. The return begins 30 s after the node's.
+    killed one after 5 s. The return begins 60 s after the node's.
     """
     deeds: tuple[Deed, ...] = ("cut off", "stop", "kill")
     parts: tuple[Part, ...] = ("first", "middle", "last", "planner")
@@ -350,8 +378,8 @@ def disk_scenarios() -> tuple[Scenario, ...]:
         ),
         "kill last, and the runner of its replacement": (away, Fault("kill runner", "replacement", later_seconds=10.0)),
         "kill last, and again before the return": (away, replace(away, later_seconds=35.0)),
-        "kill last, and again during the return": (away, replace(away, later_seconds=46.5)),
-        "kill last, and stop it after the return": (away, Fault("stop", "last", "token k", 70.0, 52.0)),
+        "kill last, and again during the return": (away, replace(away, later_seconds=76.5)),
+        "kill last, and stop it after the return": (away, Fault("stop", "last", "token k", 70.0, 82.0)),
         "kill last, and all disks are full": (*of_holders("fill cache"), away),
         "kill last, and all disks fail": (*of_holders("break disk"), replace(away, seconds=60.0)),
         "kill last, and all disks fail after the switch": (
@@ -371,6 +399,19 @@ def disk_scenarios() -> tuple[Scenario, ...]:
         )
         for name, made in faults.items()
     )
+
+
+def sleep_scenarios() -> tuple[Scenario, ...]:
+    """A node sleeps, and wakes briefly again and again. Only the simulation plays them."""
+    kinds = {f"of {seconds} s every {interval} s": Wakes.every(interval, seconds) for seconds, interval in WAKES}
+    parts: tuple[Part, ...] = ("first", "middle", "last", "planner")
+    on_disk, dense, found = disk_scenarios()[0], gap_scenarios()[0], list[Scenario]()
+    for (kind, wakes), part in product((*kinds.items(), ("at random", Wakes())), parts):
+        name, fault = f"stop {part}, with wakes {kind}", Fault("stop", part, seconds=300.0, wakes=wakes)
+        found.append(replace(on_disk, name=f"asleep, experts on disk: {name}", faults=(fault,)))
+        found.append(Scenario(f"asleep, spare memory: {name}", (fault,), outlasts=True))
+        found.append(replace(dense, name=f"asleep, no spare memory: {name}", faults=(replace(fault, seconds=90.0),)))
+    return tuple(found)
 
 
 def memory_scenarios() -> tuple[Scenario, ...]:

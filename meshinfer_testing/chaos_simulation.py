@@ -55,6 +55,7 @@ from meshinfer_testing.chaos import (
     Form,
     Outcome,
     Scenario,
+    Wakes,
     faults_not_made,
 )
 from meshinfer_testing.machine_cards import as_gguf, with_mixed_engines
@@ -158,8 +159,8 @@ class _Run:
         self._session: SessionId
         """The session of the first client."""
         self._broken_disks: set[NodeId] = set()
-        self._orphaned: set[str] = set()
-        """Violations by runners that computed for a vanished origin."""
+        self._violations: set[str] = set()
+        """Those that are seen during a fault."""
         self._connections: dict[NodeId, list[tuple[trio.CancelScope, ObservedAnswer]]] = defaultdict(list)
         """Connections of clients, by origin."""
 
@@ -209,7 +210,9 @@ class _Run:
             rest += await self._serves_again() if self.scenario.ends == "error" else []
             watching.cancel_scope.cancel()
         violations = [v for answer in self.answers for v in answer_violations(answer, self._ends(answer))] + rest
-        violations += faults_not_made(self.scenario.faults, self.made) + self.witness.violations + list(self._orphaned)
+        violations += (
+            faults_not_made(self.scenario.faults, self.made) + self.witness.violations + list(self._violations)
+        )
         return Outcome(
             self.scenario.name,
             self.seed,
@@ -424,9 +427,12 @@ class _Run:
                 raise ValueError(f"{fault.deed}: a simulated machine has no such thing")
         if not math.isfinite(fault.seconds):
             return
-        if fault.deed in {"stop", "cut off"}:
+        if fault.deed in {"stop", "cut off"} and not fault.wakes:
             self._nursery.start_soon(self._check_freed, node, fault.seconds)
-        await trio.sleep(fault.seconds)
+        with trio.move_on_after(fault.seconds):
+            if fault.wakes:
+                await self._wake_briefly(node, fault.wakes)
+            await trio.sleep_forever()
         if fault.deed == "kill":
             await self.cluster.restart(node)
             self.dead.discard(node.node_id)
@@ -435,6 +441,23 @@ class _Run:
         else:
             network.heal()
         log.info("%.3f: %s %s is over", shared_time(), fault.deed, fault.part)
+
+    async def _wake_briefly(self, node: SimNode, wakes: Wakes) -> None:
+        """Resume and stop a stopped node, until cancelled. No wake may bring the model back to it."""
+
+        def has_moved() -> bool:
+            ready = [each for each in self.origin.instances() if each.state == "ready"]
+            return bool(ready) and all(node.node_id not in each.placement.node_ids for each in ready)
+
+        while True:
+            asleep, awake = wakes.draw(self.rng)
+            await trio.sleep(asleep)
+            had_moved = has_moved() and node is not self.origin
+            self.cluster.resume(node)
+            await trio.sleep(awake)
+            if had_moved and any(node.node_id in each.placement.node_ids for each in self.origin.instances()):
+                self._violations.add(f"5: a wake of {awake:.0f} s has brought the model back")
+            self.cluster.stop(node)
 
     def _break_disk(self, node_id: NodeId) -> None:
         fabric, error = self.cluster.fabric, "the experts cannot be read: Input/output error"
@@ -478,7 +501,7 @@ class _Run:
         origin = fingerprint(certificate_of(vanished.node_id))
         for runner in self.cluster.fabric.runners:
             if origin in runner.sessions.values() and runner.node_id != vanished.node_id:
-                self._orphaned.add(f"4: {runner.node_id} computes for {vanished.node_id}, which has vanished")
+                self._violations.add(f"4: {runner.node_id} computes for {vanished.node_id}, which has vanished")
 
     async def _leave(self, node: SimNode) -> None:
         """Let the node leave as the agent does, then end its process."""

@@ -69,6 +69,7 @@ from meshinfer_testing.chaos import (
     machine_scenarios,
     memory_scenarios,
     scenarios,
+    sleep_scenarios,
 )
 from meshinfer_testing.real_agents import chaos_agents, neighbours
 from meshinfer_testing.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
@@ -400,6 +401,7 @@ def main() -> int:
         *cache_scenarios(),
         *gap_scenarios(),
         *disk_scenarios(),
+        *sleep_scenarios(),
         *firewall_scenarios(),
     )
 

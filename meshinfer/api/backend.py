@@ -21,6 +21,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
@@ -149,6 +150,10 @@ class Backend(Protocol):
     def members(self) -> tuple[MemberEntry, ...]:
         """All other known nodes; dead ones and those that left for some minutes."""
         ...
+
+    def interruptions(self) -> Sequence[Interruption]:
+        """The models that wait for a node, or run from a disk."""
+        return ()
 
     def warnings(self) -> tuple[Warned, ...]:
         """This agent's warnings since its start, oldest first."""

@@ -245,6 +245,8 @@ class Dialect(Protocol):
         phase = comment(f"{waiting.phase} {waiting.done:.0%}")
         if waiting.seconds_left:  # on its own line, because clients parse the first
             phase += comment(f"{format_wait(waiting.seconds_left)} left")
+        if report := waiting.interruption:
+            phase += comment(f"interruption {report.next_step}: {report.text}")
         return phase + comment(f"waiting for {waiting.waits_for}") if waiting.waits_for else phase
 
     def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:

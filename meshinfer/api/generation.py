@@ -40,6 +40,7 @@ from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budg
 from meshinfer.api.truncation import can_drop_turns, prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
+from meshinfer.base.units import format_list
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit
@@ -65,9 +66,8 @@ MAX_SESSIONS_OF_REQUEST = 8
 wait longer for this node."""
 _REQUESTS_PER_TURN = 128
 """Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
-FROM_DISK = (
-    "this model reads its experts from disk since a laptop was lost, and is slower until the mesh has room again"
-)
+FROM_DISK = "this model runs from disk, more slowly, because a laptop is away"
+"""The warning if the model has no `Interruption` any more."""
 _MOST_WARNINGS = 8
 """More would not fit into a header."""
 
@@ -132,6 +132,7 @@ class Generation:
         self._completion_tokens = 0
         self._cached_tokens = 0
         self._dropped_messages = 0
+        self._is_from_disk = False
         self.warnings = list(ask.warnings)
         """All so far, the oldest first."""
         self._answers: list[TextAnswer] = []
@@ -176,6 +177,10 @@ class Generation:
             ours = meshinfer_error_in(error)
             if ours is None:
                 raise
+            if isinstance(ours, NodeAway) and ours.lengths and not self._completion_tokens:
+                # The context has shrunk since the prompt was checked. Clients compact only after this error.
+                lengths = self._prompt_tokens, ours.lengths[1] - 1
+                return ContextExceeded(_prompt_param(self.ask), ours.what, do=ours.do, prompt_tokens=lengths)
             return ours
         return "complete"
 
@@ -289,13 +294,13 @@ class Generation:
             self._prompt_tokens = sum(len(prompt.token_ids) for prompt in prompts)
         except PromptTooLong as error:
             if not ask.only_counted:
-                raise _too_long(ask, error.tokens, usable, card, about=True) from None
+                raise self._too_long(error.tokens, usable, card, about=True) from None
             prompts, self._prompt_tokens = (Prompt((0,)),), error.tokens
         self._metrics.prompt_tokens(self._prompt_tokens)
         self.progress.prompt_tokens = self._prompt_tokens
         longest = max(len(prompt.token_ids) for prompt in prompts)
         if longest >= usable and not ask.only_counted:
-            raise _too_long(ask, longest, usable, card)
+            raise self._too_long(longest, usable, card)
         exact_output = ask.max_new_tokens if ask.exact_prompt and ask.max_new_tokens else 0
         if exact_output and longest + exact_output > usable:
             raise ContextExceeded(
@@ -353,6 +358,21 @@ class Generation:
                 await trio.lowlevel.checkpoint()
         echoes = tuple(prompt.echo for prompt in prompt_by_completion)
         return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model))
+
+    def _too_long(self, tokens: int, usable: int, card: ModelCard, *, about: bool = False) -> ContextExceeded:
+        ask = self.ask
+        reports = (each for each in self._backend.interruptions() if each.model_id == ask.model_id)
+        away = format_list(node.name for each in reports for node in each.nodes if node.state != "back")
+        what = (
+            f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}"
+        )
+        remedy = _more_context(card, tokens)
+        if away and remedy:
+            what, remedy = f"{what} without {away}", f", or bring {away} back"
+        do = f"shorten it{' or send fewer images' if card.vision and any(sources_in(ask.messages)) else ''}{remedy}"
+        if ask.may_truncate and not ask.truncates and can_drop_turns(ask.messages):
+            do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
+        return ContextExceeded(_prompt_param(ask), what, do=do, prompt_tokens=(tokens, usable - 1))
 
     async def _with_date(self, ask: GenerationInput, messages: Sequence[Mapping[str, Any]]) -> GenerationInput:
         stores = self.stores_cache and not ask.only_counted
@@ -435,8 +455,8 @@ class Generation:
                     match event:
                         case Generated(node_ids=node_ids, helper_ids=helpers):
                             clock.token()
-                            if event.is_from_disk and FROM_DISK not in self.warnings:
-                                self.warnings.append(FROM_DISK)
+                            if event.is_from_disk:
+                                self._warn_of_disk()
                             first_token_at = first_token_at or trio.current_time()
                             self._completion_tokens += 1
                             if event.drafts:
@@ -472,6 +492,12 @@ class Generation:
             times = loaded_at, first_token_at or ended_at, ended_at
             timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids), drafts, helpers)
             await report.send(Ended(index, reason, answer.stop, timing))
+
+    def _warn_of_disk(self) -> None:
+        if not self._is_from_disk:
+            self._is_from_disk = True
+            texts = (each.text for each in self._backend.interruptions() if each.model_id == self.ask.model_id)
+            self.warnings.append(next(texts, FROM_DISK))
 
     def _names_of(self, node_ids: tuple[NodeId, ...]) -> tuple[str, ...]:
         cards = self._backend.topology().by_id
@@ -527,19 +553,8 @@ def _end_of(answer: TextAnswer, last: Generated | Finished, *, has_broken_call: 
     return "tool_calls" if answer.calls else "stop"
 
 
-def _too_long(
-    ask: GenerationInput, tokens: int, usable: int, card: ModelCard, *, about: bool = False
-) -> ContextExceeded:
-    has_images = card.vision and any(sources_in(ask.messages))
-    do = f"shorten it{' or send fewer images' if has_images else ''}{_more_context(card, tokens)}"
-    if ask.may_truncate and not ask.truncates and can_drop_turns(ask.messages):
-        do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
-    return ContextExceeded(
-        "prompt" if ask.prompts else "messages",
-        f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}",
-        do=do,
-        prompt_tokens=(tokens, usable - 1),
-    )
+def _prompt_param(ask: GenerationInput) -> str:
+    return "prompt" if ask.prompts else "messages"
 
 
 def _more_context(card: ModelCard, tokens: int) -> str:

@@ -99,7 +99,7 @@ class GenerationResponse:
             if event is None:
                 await out.write(self._dialect.sign_of_life(waiting))
             elif isinstance(event, Waiting):
-                is_new_phase = waiting is None or (event.phase, event.waits_for) != (waiting.phase, waiting.waits_for)
+                is_new_phase = waiting is None or _phase_of(event) != _phase_of(waiting)
                 waiting = event
                 if not (out.begun and is_new_phase):
                     continue
@@ -147,6 +147,10 @@ class GenerationResponse:
         if self._generation.ask.wants_logprobs:  # a thousand tokens with 20 alternatives each take 50 ms
             return await out.whole(await trio.to_thread.run_sync(self._dialect.whole, choices, usage, model))
         return await out.whole(self._dialect.whole(choices, usage, model))
+
+
+def _phase_of(waiting: Waiting) -> tuple[object, ...]:
+    return waiting.phase, waiting.waits_for, waiting.interruption and waiting.interruption.key
 
 
 def _choice(deltas: list[TextDelta], end: Ended) -> Choice:

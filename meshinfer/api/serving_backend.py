@@ -32,6 +32,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import GenerateRequest
@@ -153,6 +154,9 @@ class ServingBackend:
                 members[node] = replace(entry, name=away.card.name, awaited_by=waiting, model_ids=stored)
         return tuple(members.values())
 
+    def interruptions(self) -> list[Interruption]:
+        return self._serving.planner_client.interruptions.all()
+
     def warnings(self) -> tuple[Warned, ...]:
         return self._warnings()
 
@@ -220,10 +224,10 @@ class ServingBackend:
     ) -> Preview:
         ask = Place(model_id, workload, constraints, replaces=replaces)
         preview = await self._serving.planner_client.eviction.preview(ask)
-        return await with_losses(self._this_node, preview)
+        return await with_losses(self._this_node, preview, self._waits.absences())
 
     async def losses(self) -> MeshLosses:
-        return await losses_now(self._this_node)
+        return await losses_now(self._this_node, self._waits.absences())
 
     async def place(self, place: Place) -> Instance:
         return await self._serving.planner_client.load(place)

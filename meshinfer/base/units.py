@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from meshinfer.base.errors import BadInput
 
@@ -132,6 +132,12 @@ def format_layers(ranges: Sequence[Sequence[int]]) -> str:
     noun = "layer" if sum(end - start for start, end in ranges) == 1 else "layers"
     *others, last = [*shown, "more"] if len(ranges) > _SHOWN_RANGES else shown
     return f"{noun} {', '.join(others)}{' and ' if others else ''}{last}"
+
+
+def format_list(names: Iterable[str]) -> str:
+    """`ada, ben and cai`."""
+    *others, last = list(names) or [""]
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def format_seconds(seconds: float) -> str:

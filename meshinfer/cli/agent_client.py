@@ -192,22 +192,30 @@ def open_stream(url: str, api_key: str, method: str, path: str, body: Any = None
 
 
 def events_in(
-    lines: Iterator[str], on_repair: Callable[[], None] = lambda: None, on_wait: Callable[[str], None] = lambda _: None
+    lines: Iterator[str],
+    on_repair: Callable[[], None] = lambda: None,
+    on_wait: Callable[[str], None] = lambda _: None,
+    on_interruption: Callable[[str], None] | None = None,
 ) -> Iterator[Any]:
     """The JSON of each server-sent event.
 
     Calls `on_repair` when comments in the stream report a failover, and `on_wait` with the nodes that it waits for.
+    `on_interruption` gets the agent's text for each step of a failover, and replaces the calls of `on_wait` after it.
     """
-    repairing, waiting = False, ""
+    repairing, waiting, step = False, "", ""
     for line in lines:
         if line.startswith(": repairing") and not repairing:
             repairing = True  # report each failover once
             on_repair()
-        elif line.startswith(": waiting for ") and line != waiting:
+        elif line.startswith(": interruption ") and on_interruption:
+            before, (step, text) = step, line.removeprefix(": interruption ").split(": ", 1)
+            if step != before:
+                on_interruption(text)
+        elif line.startswith(": waiting for ") and line != waiting and not step:
             waiting = line
             on_wait(line.removeprefix(": waiting for "))
         elif line.startswith("data:"):
-            repairing, waiting = False, ""
+            repairing, waiting, step = False, "", ""
             if (data := line.removeprefix("data:").strip()) == "[DONE]":
                 return
             yield checked_event(data)

@@ -12,7 +12,7 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, get, post, visible_nodes
 from meshinfer.cli.agent_lookup import agent_url, home_names, meant_model, mesh_names, store_of, usable_context
 from meshinfer.cli.instances import cache_tokens, is_answering, is_embedder
-from meshinfer.cli.mesh_texts import name_of, route
+from meshinfer.cli.mesh_texts import interruption_lines, name_of, route
 from meshinfer.cli.model_facts import print_field, print_model
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -42,7 +42,7 @@ def list_usable(
         return
     table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",))
     for row in rows:
-        where = printable(", ".join(row["where"]))
+        where = printable(", ".join(name + " (part)" * (name in row.get("in_part", ())) for name in row["where"]))
         table.add_row(printable(row["name"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
     out.print(table, crop=False)
     err.print(with_home("`meshinfer models list` also shows models to download.", home), style="dim", soft_wrap=True)
@@ -58,8 +58,10 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
     if found := _loaded(api, home, api_key):
         nodes = visible_nodes(found[0], api_key)
         for each in get(found[0], api_key, "/models")["models"]:
-            where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
+            parts = each.get("part_bytes", {})
+            where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *parts])]
             rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
+            rows[each["model_id"]]["in_part"] = [name_of(node, nodes) for node in parts]
     if not api:
         for held in store_of(home).held():
             rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
@@ -134,6 +136,8 @@ def ps(
             *([drafts_text(each)] if has_drafts else []),
         )
     out.print(table, crop=False)
+    for line in interruption_lines(loaded.get("interruptions", ()), home):
+        err.print(line)
     if not url:
         err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from meshinfer.base.errors import Refused
-from meshinfer.cli.options import HomeOption, home_or_default
+from contextlib import suppress
+
+from meshinfer.base.errors import MeshinferError, Refused
+from meshinfer.cli.agent_client import answer_of, explained_errors, http_client
+from meshinfer.cli.mesh_texts import warn_of_models
+from meshinfer.cli.options import ApiKeyOption, HomeOption, home_or_default
 from meshinfer.cli.terminal import err
-from meshinfer.transport.home_lock import agent_runs
+from meshinfer.transport.home_lock import agent_runs, api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
+_PREVIEW_SECONDS = 5.0
 
-def leave(home: HomeOption = None) -> None:
+
+def leave(home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     """End this node's agent, after its layers have moved to other nodes and its clients' responses have finished.
 
     The same as Ctrl-C in the terminal of `meshinfer up`. If the agent is already leaving, this command only waits for
@@ -18,7 +24,12 @@ def leave(home: HomeOption = None) -> None:
     """
     from meshinfer.cli.background import end_agent
 
-    end_agent(home_or_default(home))
+    place = home_or_default(home)
+    if url := api_of(place):
+        # An agent that hangs or is leaving already must end all the same.
+        with suppress(MeshinferError), explained_errors(url), http_client(url, api_key) as client:
+            warn_of_models(answer_of(client.get("/pause", timeout=_PREVIEW_SECONDS), url), "this laptop")
+    end_agent(place)
     err.print("Left.")
 
 

@@ -13,6 +13,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, NotFound
 from meshinfer.base.units import format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, request_and_wait
 from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.mesh_texts import warn_of_models
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, duration
 from meshinfer.cli.terminal import err, print_json, printable, warn, with_home
 from meshinfer.system.terminal import is_terminal
@@ -37,7 +38,7 @@ def pause(
         raise BadInput("a pause of 0 s", do="name a duration such as 30m, or none")
     url = agent_url(api, home)
     before = get(url, api_key, "/pause")
-    if not before["paused"] and _warn_of_models(before, "this laptop") and not yes and is_terminal(sys.stdin):
+    if not before["paused"] and warn_of_models(before, "this laptop") and not yes and is_terminal(sys.stdin):
         _confirm("Pause anyway?")
     with err.status(_MOVING):
         answer = request_and_wait(url, api_key, "PUT", "/pause", given(seconds=seconds))
@@ -94,17 +95,8 @@ def remove(
         warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
 
 
-def _warn_of_models(answer: Any, laptop: str) -> bool:
-    """Say which models suffer without the laptop. True if any does."""
-    if needing := answer["needed_by"]:
-        warn(f"{', '.join(needing)} cannot run without {laptop}.")
-    if slowed := answer.get("from_disk"):
-        warn(f"{', '.join(slowed)} will run from disk without {laptop}, more slowly.")
-    return bool(needing or slowed)
-
-
 def _warn_of(preview: Any) -> None:
-    _warn_of_models(preview, preview["name"])
+    warn_of_models(preview, preview["name"])
     if preview["need_code"]:
         warn(f"Last seen with an earlier release, and will need the new code: {', '.join(preview['need_code'])}.")
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from rich.text import Text
 
 from meshinfer.base.units import format_layers, format_rate, format_seconds
-from meshinfer.cli.terminal import printable
+from meshinfer.cli.terminal import printable, warn, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -81,6 +82,21 @@ def lost_already(lost_layers: dict[str, Any]) -> list[str]:
         printable(f"{layers_lost(model_id, ranges)} `meshinfer models rm {model_id}` on each node deletes the rest.")
         for model_id, ranges in lost_layers.items()
     ]
+
+
+def interruption_lines(interruptions: Iterable[Any], home: Path | None = None) -> list[Text]:
+    """What the loss of a node means for each model, from `interruptions` of GET /instance."""
+    texts = (with_home(each["text"], home) for each in interruptions)
+    return [Text(printable(text), style="yellow") for text in texts]
+
+
+def warn_of_models(answer: Any, laptop: str) -> bool:
+    """Say which models suffer without the laptop, from GET /pause or /members/NODE. True if any does."""
+    if needing := answer["needed_by"]:
+        warn(f"{', '.join(needing)} cannot run without {laptop}.")
+    if slowed := answer.get("from_disk"):
+        warn(f"{', '.join(slowed)} will run from disk without {laptop}, more slowly.")
+    return bool(needing or slowed)
 
 
 def short(node_id: str) -> str:

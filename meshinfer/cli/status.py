@@ -19,6 +19,7 @@ from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
 from meshinfer.cli.mesh_texts import (
     going_on,
+    interruption_lines,
     lost_already,
     lost_with,
     name_of,
@@ -37,9 +38,6 @@ from meshinfer.cli.terminal import Table, out, print_json, printable, with_home,
 BAR_CELLS = 40
 _STATE_STYLES = {"ready": "green"} | dict.fromkeys(("loading", "linking", "leased", "placing", "waiting"), "yellow")
 _EXTRA = "This is an extra instance for parallel requests. It is freed when it is idle, or when its memory is needed."
-_FROM_DISK = (
-    "Experts are read from disk since a laptop was lost. The model returns to memory when the mesh has room again."
-)
 _DISK_COLUMNS = {
     "model_bytes": "WHOLE MODELS",
     "layer_bytes": "OWN LAYERS",
@@ -72,7 +70,17 @@ def status(
         print_json({"node_id": here, "topology": topology, **loaded, **at_risk, "remarks": remarks})
         return
     extras = loaded.get("extra_ids", ())
-    shown = mesh(topology, instances, here, home, verbose=verbose, remarks=remarks, awaited=awaited, extra_ids=extras)
+    shown = mesh(
+        topology,
+        instances,
+        here,
+        home,
+        verbose=verbose,
+        remarks=remarks,
+        awaited=awaited,
+        extra_ids=extras,
+        interruptions=loaded.get("interruptions", ()),
+    )
     out.print(shown, crop=False)
     lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
     for line in lost_already(lost):
@@ -95,6 +103,7 @@ def mesh(
     remarks: dict[str, list[Any]] | None = None,
     awaited: Sequence[Any] = (),
     extra_ids: Sequence[str] = (),
+    interruptions: Sequence[Any] = (),
 ) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
     nodes: dict[str, Any] = topology["nodes"]
@@ -117,11 +126,11 @@ def mesh(
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
-        lines = (
-            [_FROM_DISK] if instance.get("from_disk") else [_EXTRA] if instance["instance_id"] in extra_ids else lines
-        )
+        lines = [] if instance.get("from_disk") else [_EXTRA] if instance["instance_id"] in extra_ids else lines
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
-    for each in awaited:
+    if interruptions:
+        parts += ["", *interruption_lines(interruptions, home)]
+    for each in () if interruptions else awaited:  # from an agent of an earlier release
         why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
         missing = f"{each['name']}, {why} for {format_wait(each['missing_seconds'])}"
         lines = (f"{model_id} is waiting for {missing}." for model_id in each["model_ids"])
@@ -236,6 +245,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         (placement["model_id"], "bold"),
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
+        (", from disk" if instance.get("from_disk") else "", "yellow"),
         "" if state in {"ready", "broken", "waiting"} else f" {load_text(instance)}",
         (f"  {about}{named}", "dim"),
     )
@@ -292,7 +302,7 @@ def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
         if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
             backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
             disk = each.get("from_disk")
-            seconds = each["pause_seconds"] + (disk["wait_seconds"] if disk else 0)
+            seconds = each["pause_seconds"] + (disk or each).get("wait_seconds", 0)
             pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
             pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
             pause += ", with a smaller KV cache afterwards" if each.get("shrinks_cache") else ""

@@ -28,9 +28,7 @@ from meshinfer.cli.terminal import Steps, err, folded, out, printable
 _PROGRESS_SECONDS = 0.5
 
 # The cause is unknown here: its node may be lost or leaving, its runner may have crashed, or a link may be down.
-REPAIR = (
-    "a part of the model does not respond; the response continues when it runs again, on the same or another node …"
-)
+REPAIR = "a part of the model does not respond; the response is paused, and Ctrl-C cancels it …"
 
 # mlx_lm.generate has the same limit. Models without a chat template seldom end by themselves.
 CONTINUATION_TOKENS = 100
@@ -293,7 +291,12 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
 def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) -> Answer:
     answer = Answer(has_max_tokens=bool(body.get("max_tokens") or body.get("max_completion_tokens")))
     with _show_waiting(dials) as stop_showing, open_stream(dials.url, dials.api_key, "POST", path, body) as lines:
-        for chunk in events_in(lines, lambda: page.tell(REPAIR), lambda names: page.tell(_wait_notice(names))):
+        for chunk in events_in(
+            lines,
+            on_repair=lambda: page.tell(REPAIR),
+            on_wait=lambda names: page.tell(_wait_notice(names)),
+            on_interruption=lambda text: page.tell(printable(text)),
+        ):
             if dropped := chunk.get("dropped_messages"):
                 answer.dropped_messages = dropped
                 page.tell(_dropped_text(dropped))

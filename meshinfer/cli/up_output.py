@@ -33,6 +33,7 @@ _NEWS = frozenset(
         "meshinfer.mesh.roster_keeper",
         "meshinfer.serving.machine.facts",
         "meshinfer.serving.model_files.files",
+        "meshinfer.serving.placement.interruptions",
     )
 )
 """Loggers whose information is for users: what changes in the mesh, and what takes long."""

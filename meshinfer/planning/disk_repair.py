@@ -32,7 +32,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 LEAST_TOKENS_PER_SECOND = 1.0
-"""Below this, a response of 600 tokens takes longer than the default wait for the node."""
+"""For a short conversation. Below this, a response of 600 tokens takes longer than the default wait for the node."""
 LONGEST_RECOMPUTE_SECONDS = 120.0
 """A repair in memory that cannot use the blocks goes first if it computes the conversation again within this time."""
 WAIT_SECONDS = 30.0, 120.0
@@ -78,7 +78,7 @@ class DiskRepair:
         limit = context_limit(self.card)
         if not self.why_not(limit):
             return limit
-        contexts = range(CONTEXT_STEP, limit, 4 * CONTEXT_STEP)
+        contexts = range(CONTEXT_STEP, limit, CONTEXT_STEP)
         count = bisect_left(contexts, True, key=lambda tokens: bool(self.why_not(tokens)))
         return contexts[count - 1] if count else 0
 
@@ -110,9 +110,11 @@ class DiskRepair:
         if best is None:
             return "its other weights and its KV cache do not fit"
         rate = self._known_rate(best[1], tokens)
-        if rate < LEAST_TOKENS_PER_SECOND and not self.old.allows_disk_experts:
-            return f"it would decode only {format_rate(rate)} tokens/s"
-        return best
+        if rate >= LEAST_TOKENS_PER_SECOND or self.old.allows_disk_experts:
+            return best
+        # Only memory limits the length. Otherwise the listed context would follow each measurement of speed.
+        why = self.why_not(CONTEXT_STEP, only_on) if tokens > CONTEXT_STEP else _too_slow(rate)
+        return why or best
 
     @property
     def _obstacle(self) -> str:
@@ -206,6 +208,10 @@ class DiskRepair:
             workload = Workload(plan.placement.context_tokens, plan.placement.concurrency, cached_tokens=tokens)
             seconds -= predict_placement(as_if_resident(plan.placement), self.left, self.card, workload).tpot_seconds
         return 1 / max(seconds, 1e-6)
+
+
+def _too_slow(rate: float) -> str:
+    return f"it would decode only {format_rate(rate)} tokens/s"
 
 
 def _token_seconds(plan: Plan) -> float:

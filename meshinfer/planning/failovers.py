@@ -3,6 +3,7 @@
     pause = detect + fetch files + load layers + restore blocks + compute what no replica has
 
 The repair is the one that `planning.repair` would choose now. Its seats work in parallel, so the slowest one counts in each term.
+The wait before it depends on the node's earlier absences, and is added by `serving.placement.losses`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from math import fsum
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.disk_experts import lacking_memory
-from meshinfer.planning.disk_repair import silent_wait_seconds
 from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.losses import PlacedModel
@@ -59,9 +59,11 @@ def failovers(
         yield (is_short and node_id not in fatal and _from_disk(*terms)) or found
 
 
-def failover_without(placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> Failover:
-    """The failover in memory after the loss of these nodes together. `topology` still has them."""
-    failover, evictable = _unrepaired(placed, topology, lost), dict(placed.evictable)
+def failover_without(
+    placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int, *, are_lost: bool = False
+) -> Failover:
+    """The failover in memory after the loss of these nodes together. `topology` has them, also if they `are_lost` already."""
+    failover, evictable = _unrepaired(placed, topology, lost, are_lost=are_lost), dict(placed.evictable)
 
     def repair(evicted: Collection[InstanceId], *, is_last_resort: bool) -> tuple[Placement, Topology] | None:
         left = _without(placed, lost, evicted, topology, chunk_tokens)
@@ -117,15 +119,9 @@ def disk_repair(
 
 
 def disk_pause(placed: PlacedModel, plan: Plan, topology: Topology, lost: Collection[NodeId], tokens: int) -> float:
-    """The pause of `disk_repair` once the nodes are lost. Replicas are no longer reported then, but their backups still are."""
-    failover, old = _unrepaired(placed, topology, lost), placed.placement
-
-    def with_replica(each: SeatBackup) -> SeatBackup:
-        reports = announced_backups(old, old.seats[each.seat_index], topology.nodes)
-        holder = next((node for node, report in reports.items() if report.uses_blocks and not report.is_futile), None)
-        return replace(each, backup_node_id=holder, has_replica=holder is not None)
-
-    failover = replace(failover, seats=tuple(map(with_replica, failover.seats)), tokens=min(failover.tokens, tokens))
+    """The pause of `disk_repair` once the nodes are lost."""
+    failover = _unrepaired(placed, topology, lost, are_lost=True)
+    failover = replace(failover, tokens=min(failover.tokens, tokens))
     return _predicted(failover, placed, plan.placement, topology, placed.remaining(topology, lost)).pause_seconds or 0.0
 
 
@@ -142,18 +138,28 @@ def _from_disk(placed: PlacedModel, topology: Topology, lost: Collection[NodeId]
     spared = replace(placed, evictable=()).remaining(topology, lost)
     evicts = lacking_memory(placed.card, plan.placement, spared.nodes, chunk_tokens)
     holders = {seat.instance_id for node in evicts for seat in topology.by_id[node].seats}
-    wait_seconds = silent_wait_seconds(found.pause_seconds or 0.0)
     return replace(
         found,
         evicts=tuple(sorted({model_id for instance_id, model_id in placed.evictable if instance_id in holders})),
-        from_disk=DiskFailover(longest, wait_seconds),
+        from_disk=DiskFailover(longest),
     )
 
 
-def _unrepaired(placed: PlacedModel, topology: Topology, lost: Collection[NodeId]) -> Failover:
-    old = placed.placement
-    backups = (_seat_backup(placed, index, topology) for index, seat in enumerate(old.seats) if seat.node_id in lost)
-    return Failover(placed.instance_id or "", old.model_id, min(lost), tuple(backups), _context_tokens(old, topology))
+def _unrepaired(
+    placed: PlacedModel, topology: Topology, lost: Collection[NodeId], *, are_lost: bool = False
+) -> Failover:
+    old, backup = placed.placement, _former_backup if are_lost else _seat_backup
+    backups = (backup(placed, index, topology) for index, seat in enumerate(old.seats) if seat.node_id in lost)
+    return Failover(
+        placed.instance_id or "", old.model_id, min(lost), tuple(backups), conversation_tokens(old, topology)
+    )
+
+
+def _former_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBackup:
+    """`_seat_backup` after the loss. Replicas are no longer reported then, but their backups still are."""
+    reports = announced_backups(placed.placement, placed.placement.seats[index], topology.nodes)
+    holder = next((node for node, report in reports.items() if report.uses_blocks and not report.is_futile), None)
+    return replace(_seat_backup(placed, index, topology), backup_node_id=holder, has_replica=holder is not None)
 
 
 def _seat_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBackup:
@@ -173,7 +179,7 @@ def _seat_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBac
     )
 
 
-def _context_tokens(placement: Placement, topology: Topology) -> int:
+def conversation_tokens(placement: Placement, topology: Topology) -> int:
     """The tokens of the running sessions, or those of the latest conversation if that has more."""
     own = placement.placement_id
     running = (seat.cached_tokens for card in topology.nodes for seat in card.seats if seat.placement_id == own)

@@ -202,8 +202,8 @@ class DiskFailover:
 
     longest_tokens: int
     """The longest conversation that would go on."""
-    wait_seconds: float
-    """How long responses wait for a silent node before their pause begins."""
+    wait_seconds: float = 0.0
+    """The same as `Failover.wait_seconds`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,6 +231,8 @@ class Failover:
     tokens_per_second: float = 0.0
     """The decode rate afterwards. 0 while the nodes have not measured their speeds."""
     from_disk: DiskFailover | None = None
+    wait_seconds: float = 0.0
+    """How long responses wait for the node if it falls silent, before their pause begins."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Retired parts of `serving.sessions` and `serving.placement.demand`."""
+"""Retired parts of `serving.sessions`, `serving.absences` and `serving.placement.demand`."""
 
 # pyright: reportPrivateUsage=false
 
@@ -12,6 +12,7 @@ from meshinfer.serving.sessions.attempts import Attempts, TokenLog
 from meshinfer.topology.placement import Placement
 
 LESS_ROOM_SECONDS = 6.0
+GAPS_SECONDS = 3600.0
 
 
 def reservation(self: Attempts, now: float) -> Workload:

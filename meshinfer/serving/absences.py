@@ -4,6 +4,9 @@ A lost node's card leaves the view, and so does an instance that ran only there.
 
 Nobody knows when a node returns. Waiting for as long as the repair would take costs at most twice the best choice (the ski
 rental problem). Time that a repair spends beside intact seats does not count, because it is abandoned if the node returns.
+
+A closed Mac wakes with its network for 2 to 45 s, again and again. So absences add up until the node has stayed, and no model
+moves to it before that.
 """
 
 from __future__ import annotations
@@ -11,10 +14,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
+from typing import Literal
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
-from meshinfer.base.units import format_wait
+from meshinfer.base.units import format_list, format_wait
 from meshinfer.planning.disk_repair import silent_wait_seconds
 from meshinfer.planning.plan import Failover
 from meshinfer.serving.instances import Instance, can_stand_in
@@ -24,8 +28,13 @@ from meshinfer.topology.graph import Topology
 REMEMBERED_SECONDS = 12 * 3600.0
 """How long errors name a node that is away, unless responses wait longer than that."""
 MOST_REMEMBERED = 256
-GAPS_SECONDS = 3600.0
-"""A node that has stayed for this long no longer counts as one that comes and goes."""
+STAY_SECONDS = 60.0
+"""A node has stayed when it has been back for this long. It must exceed a closed Mac's wakes."""
+FORGIVEN_SHARE = 0.25
+"""Until then, each second of presence cancels this much of its absences. So they add up only if it is away for over a fifth of
+the time, and gaps of a weak Wi-Fi do not."""
+LOST_SECONDS = 5.0
+"""How long a node must be silent before it is reported: a busy machine or a weak signal can pause for a few seconds."""
 RECONNECT_SECONDS = 5.0
 """The least time in which a silent node serves again. A faster repair starts at once."""
 RESTART_SECONDS = 30.0
@@ -56,7 +65,7 @@ class Absence:
     has_ended: bool
     """Its agent has left or closed its connections, so its layers are no longer in memory."""
     earlier_gap_seconds: float = 0.0
-    """The longest absence from which it has returned lately."""
+    """What still counts of its absences before `since`, if it has not stayed in between."""
 
     @property
     def model_ids(self) -> set[ModelId]:
@@ -65,7 +74,11 @@ class Absence:
 
 
 class NodeAway(NoRoom):
-    """The model needs nodes that are away. If `defers_repair`, it could run without them, but waiting promises to be faster."""
+    """The model needs nodes that are away. If `defers_repair`, it could run without them, but waiting promises to be faster.
+
+    The `next_step` then begins at `due_at`, and takes `pause_seconds`. With `lengths`, only this conversation needs the nodes:
+    these are its tokens, and the context without them.
+    """
 
     def __init__(
         self,
@@ -75,19 +88,28 @@ class NodeAway(NoRoom):
         *,
         defers_repair: bool = False,
         lacks_files: bool = False,
+        next_step: Literal["wait", "repair", "switch"] = "wait",
+        due_at: float = 0.0,
+        pause_seconds: float = 0.0,
+        lengths: tuple[int, int] | None = None,
     ) -> None:
         latest = max(absent, key=lambda each: each.since)
-        *others, last = sorted(each.card.name for each in absent)[:8]
-        self.names = f"{', '.join(others)} and {last}" if others else last
+        self.absent, self.names = absent, format_list(sorted(each.card.name for each in absent)[:8])
         self.seconds, self.defers_repair = now - latest.since, defers_repair
-        verb, them = ("have", "them") if others else ("has", "it")
-        since = f"{latest.time_of_day} ({format_wait(self.seconds)})"
+        self.next_step: Literal["wait", "repair", "switch"] = next_step
+        self.due_at, self.pause_seconds, self.lengths = due_at, pause_seconds, lengths
+        verb, them = ("have", "them") if absent[1:] else ("has", "it")
+        since = f"{latest.time_of_day} ({format_wait(latest.earlier_gap_seconds + self.seconds)})"
         remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
         remedy += f"; `meshinfer pull {model_id}` gets another copy" if lacks_files else ""
         state = "missing"
         if all(each.card.paused for each in absent):
             state, remedy = "paused", f"run `meshinfer resume` on {self.names}"
-        super().__init__(f"{model_id} needs {self.names}, which {verb} been {state} since {since}", do=remedy)
+        subject = model_id
+        if lengths:
+            subject = f"a conversation of {lengths[0]} tokens with {model_id}"
+            remedy = f"shorten it to {lengths[1]} tokens, or {remedy}"
+        super().__init__(f"{subject} needs {self.names}, which {verb} been {state} since {since}", do=remedy)
 
 
 def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:
@@ -96,10 +118,9 @@ def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:
         return 0.0
     return_seconds = RESTART_SECONDS if any(each.has_ended for each in absent) else RECONNECT_SECONDS
     if failover.evicts or failover.shrinks_cache:
-        delay = min(max(failover.pause_seconds, SACRIFICE_SECONDS) - return_seconds, LONGEST_DELAY_SECONDS)
-        return max(delay, 2 * min(each.earlier_gap_seconds for each in absent))
+        return _rest_of(max(failover.pause_seconds, SACRIFICE_SECONDS) - return_seconds, absent)
     reversible = failover.terms.fetch_seconds + failover.terms.load_seconds if failover.keeps_seats else 0.0
-    return min(max(0.0, failover.pause_seconds - reversible - return_seconds), LONGEST_DELAY_SECONDS)
+    return _rest_of(failover.pause_seconds - reversible - return_seconds, absent)
 
 
 def switch_delay(
@@ -115,8 +136,13 @@ def switch_delay(
         delay = max(RECONNECT_SECONDS, pause_seconds - RESTART_SECONDS)
     else:
         delay = silent_wait_seconds(pause_seconds)
-    gap = min(each.earlier_gap_seconds for each in absent)
-    return min(max(delay, 2 * gap if gap < LONGEST_DELAY_SECONDS else 0.0), LONGEST_DELAY_SECONDS)
+    return _rest_of(delay, absent)
+
+
+def _rest_of(delay: float, absent: Collection[Absence]) -> float:
+    """`delay` within its bounds, less the earlier absences. These never make it longer, nor too short for a reconnect."""
+    delay = min(max(0.0, delay), LONGEST_DELAY_SECONDS)
+    return max(delay - max(each.earlier_gap_seconds for each in absent), min(delay, RECONNECT_SECONDS))
 
 
 class Absences:
@@ -133,8 +159,8 @@ class Absences:
         """When each live node entered the view."""
         self.returned_at = -float("inf")
         """When a lost node last entered it again."""
-        self._gaps: dict[NodeId, float] = {}
-        """The longest recent absence of live nodes."""
+        self._returns: dict[NodeId, Absence] = {}
+        """The absence from which each live node has returned."""
         self._unsteady_until = -float("inf")
         self._stalled_at: dict[NodeId, float] = {}
         """When each node last fell silent, came back, or refuted another node's suspicion."""
@@ -157,8 +183,7 @@ class Absences:
         for node in live.keys() - self._cards.keys():
             self.arrived_at[node] = now
             if gone := self.absent.pop(node, None):
-                gap = now - gone.since if now < gone.since + self._wait_seconds else 0.0  # a night is no gap
-                self._gaps[node], self.returned_at = max(gone.earlier_gap_seconds, gap), now
+                self._returns[node], self.returned_at = gone, now
         for node, card in (self._cards | live).items():
             has_ended = card.takes_nothing or node in hung_up
             if node in live and node not in silent and not card.takes_nothing:
@@ -166,17 +191,44 @@ class Absences:
             elif node in self.absent:
                 self.absent[node] = replace(self.absent[node], card=card, has_ended=has_ended)
             else:
-                gap = self._gaps.get(node, 0.0) if now < self.arrived_at[node] + GAPS_SECONDS else 0.0
-                self.absent[node] = Absence(card, now, time_of_day, has_ended, gap)
+                self.absent[node] = self.if_lost(card, now, time_of_day, has_ended=has_ended)
             if node not in live:
                 del self.arrived_at[node]
-                self._gaps.pop(node, None)
+                self._returns.pop(node, None)
         refuted = {node for node, card in live.items() if card.incarnation > self._cards.get(node, card).incarnation}
         self._note_stalls(was_absent, refuted, now)
         self._cards = live
         recent = [(node, each) for node, each in self.absent.items() if now < each.since + self._remembered_seconds]
         self.absent = dict(recent[-MOST_REMEMBERED:])
         self._follow({each.instance_id: each for each in instances})
+
+    def delay(self, failover: Failover, absent: Collection[Absence]) -> float:
+        """How long responses wait for `absent` before `failover` begins. It needs the other half of their time."""
+        if failover.from_disk:
+            return self.disk_delay(failover.pause_seconds or 0.0, absent)
+        return min(repair_delay(failover, absent), self._wait_seconds / 2)
+
+    def disk_delay(self, pause_seconds: float, absent: Collection[Absence]) -> float:
+        """`delay` for a switch to the disk."""
+        return min(switch_delay(pause_seconds, absent, self.stalled), self._wait_seconds / 2)
+
+    def if_lost(self, card: NodeCard, now: float, time_of_day: str = "", *, has_ended: bool = False) -> Absence:
+        """The absence that begins if this live node is lost now."""
+        if card.node_id in self.returning(now) and not card.takes_nothing:
+            gone, arrived_at = self._returns[card.node_id], self.arrived_at[card.node_id]
+            away_seconds = min(gone.earlier_gap_seconds + arrived_at - gone.since, LONGEST_DELAY_SECONDS)
+            earlier = away_seconds - FORGIVEN_SHARE * (now - arrived_at)
+            if earlier > 0 and not gone.card.takes_nothing:
+                return Absence(card, now, gone.time_of_day, has_ended, earlier)
+        return Absence(card, now, time_of_day, has_ended)
+
+    def returning(self, now: float) -> list[NodeId]:
+        """The nodes that are back, and have not stayed yet."""
+        return [node for node in self._returns if now < self.arrived_at[node] + STAY_SECONDS]
+
+    def napping(self, now: float) -> list[NodeId]:
+        """The `returning` nodes whose previous return was brief. They are probably asleep again soon."""
+        return [node for node in self.returning(now) if self._returns[node].earlier_gap_seconds > RECONNECT_SECONDS]
 
     def _note_stalls(self, was_absent: Mapping[NodeId, Absence], refuted: AbstractSet[NodeId], now: float) -> None:
         lost, back = self.absent.keys() - was_absent.keys(), was_absent.keys() - self.absent.keys()

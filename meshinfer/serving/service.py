@@ -138,6 +138,7 @@ class Serving(NamedTuple):
             nursery.start_soon(self.planner.drafts.run, name="draft models")
             nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
             nursery.start_soon(self.planner_client.disk_failovers.run, name="returns from the disk")
+            nursery.start_soon(self.planner_client.interruptions.run, name="interruptions")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")
             if self.cache is not None:

@@ -9,6 +9,7 @@ from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Workload
 from meshinfer.wire.images import Image, PromptImage
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.records import DraftCounts, PromptOutline, Sampling
 
 FinishReason = Literal["stop", "length"]
@@ -66,6 +67,8 @@ class Waiting:
     """While repairing: the names of the nodes that are away, and without which the response cannot continue now."""
     seconds_left: int = 0
     """While loading: an estimate. 0: unknown."""
+    interruption: Interruption | None = field(default=None, compare=False)
+    """While repairing: the lost nodes, and what follows."""
 
 
 @dataclass(frozen=True, slots=True)

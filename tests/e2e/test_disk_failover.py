@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,9 @@ QUESTION = " ".join(map(str, range(100, 350)))
 """1,000 tokens."""
 
 
-def respond(url: str, on_token: Callable[[int], None] = lambda _: None) -> tuple[str, list[str]]:
+def respond(
+    url: str, on_token: Callable[[int], None] = lambda _: None, on_comment: Callable[[str], None] = lambda _: None
+) -> tuple[str, list[str]]:
     """The text and the warnings of a response."""
     body = {"model": MODEL, "messages": [{"role": "user", "content": QUESTION}], "max_tokens": 200, "stream": True}
     body |= {"temperature": 1, "seed": 1, "logit_bias": {"0": -100, "2": -100}}
@@ -41,6 +44,8 @@ def respond(url: str, on_token: Callable[[int], None] = lambda _: None) -> tuple
                 pieces += [each["delta"].get("content") or "" for each in chunk["choices"]]
                 warnings += chunk.get("warnings", ())
                 on_token(len(pieces))
+            elif line.startswith(": "):
+                on_comment(line.removeprefix(": "))
     return "".join(pieces), warnings
 
 
@@ -58,7 +63,8 @@ def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, 
         url = mesh.url("anna")
 
         def shown(command: str) -> str:
-            return " ".join(meshinfer(command, "--api", url).stdout.split())
+            done = meshinfer(command, "--api", url)
+            return " ".join((done.stdout + done.stderr).split())
 
         def is_replicated() -> bool:
             replicas = get(url, "/cache")["replicas"]
@@ -73,10 +79,19 @@ def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, 
         assert "anna has the only copy" in status
         assert not get(url, "/topology")["nodes"][mesh.node_id("ben")]["disk_use"]["replica_bytes"]
 
-        text, warnings = respond(url, lambda count: mesh.agents["ben"].kill() if count == 10 else None)
+        comments: list[str] = []
+        text, warnings = respond(url, lambda count: mesh.agents["ben"].kill() if count == 10 else None, comments.append)
         assert text == undisturbed if engine == "mlx" else text[:40] == undisturbed[:40]
-        assert any("from disk" in each for each in warnings)
-        assert "from disk" in shown("ps")
+        (report,) = get(url, "/instance")["interruptions"]
+        story = re.compile(rf"ben was lost at [\d:]+\. {MODEL} runs from disk, more slowly.*, until ben is back")
+        assert (report["next_step"], report["nodes"][0]["state"]) == ("on_disk", "lost")
+        assert all(map(story.search, (*warnings, shown("status"), shown("ps"), shown("doctor")))), warnings
+        assert any(each.startswith("interruption switch: ben was lost") for each in comments), comments
+        (listed,) = get(url, "/v1/models")["data"]
+        too_long = {"model": MODEL, "prompt": [5] * listed["context_length"]}
+        refusal = HTTP.post(f"{url}/v1/completions", json=too_long).json()["error"]
+        assert refusal["code"] == "context_length_exceeded"
+        assert "or bring ben back" in refusal["message"]
         (runner,) = mesh.runners("anna")
         assert runner["recomputed_tokens"] <= 512
 

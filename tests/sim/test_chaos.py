@@ -35,6 +35,7 @@ from meshinfer_testing.chaos import (
     holder_now,
     memory_scenarios,
     scenarios,
+    sleep_scenarios,
 )
 from meshinfer_testing.chaos_simulation import play
 from tests import slow_except
@@ -159,6 +160,17 @@ USUAL_ON_DISK = ["stop middle for 50 s", "kill last, and all disks are full", "k
 @pytest.mark.parametrize("name", slow_except(list(ON_DISK), USUAL_ON_DISK))
 def test_failovers_to_the_disk_keep_the_promises(name: str) -> None:
     outcome = play(ON_DISK[name], 0)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+ASLEEP = {scenario.name: scenario for scenario in sleep_scenarios()}
+
+
+@pytest.mark.parametrize(
+    "name", slow_except(list(ASLEEP), ["asleep, experts on disk: stop last, with wakes at random"])
+)
+def test_brief_wakes_keep_the_promises(name: str) -> None:
+    outcome = play(ASLEEP[name], 0)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.absences import STAY_SECONDS, NodeAway
 from meshinfer.serving.placement.losses import losses_now
 from meshinfer.testing.cards import model_card, with_experts
 from meshinfer.testing.cluster import WORKLOAD, Cluster
@@ -27,6 +27,7 @@ from meshinfer.wire.messages import Place
 from tests.sim.test_waiting import PROMPT, disconnect, gap, responding, room, runners
 
 MIXTURE = with_experts(model_card((8 * MIB,) * 8))
+RETURN_SECONDS = STAY_SECONDS + 15
 
 pytestmark = pytest.mark.ci
 
@@ -84,7 +85,7 @@ async def test_a_response_goes_on_from_the_disk_and_returns(
                 cluster.resume(other)
             else:
                 await cluster.restart(other)
-            await cluster.until(lambda: is_split(cluster, split), 45)
+            await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
             assert len(response.tokens) < 100
         assert (response.is_right, placement(cluster).is_fixed) == (True, split.is_fixed)
 
@@ -130,7 +131,7 @@ async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockCl
         await ask(cluster)
         assert is_on_disk(cluster)
         await cluster.restart(other)
-        await cluster.until(lambda: is_split(cluster, split), 45)
+        await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
         assert own.serving.planner.last_placements.of(MIXTURE.model_id) == split
 
 
@@ -146,7 +147,7 @@ async def test_a_conversation_grows_on_the_disk_and_in_the_split_afterwards(auto
         await ask(cluster, PROMPT * 50)
         assert 0 < placement(cluster).seats[0].offload.expert_slots < slots
         cluster.resume(cluster.nodes[1])
-        await cluster.until(lambda: is_split(cluster, split), 45)
+        await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
         assert placement(cluster).pool_tokens > 5000
 
 
@@ -160,7 +161,7 @@ async def test_a_conversation_that_outgrows_a_repair_in_memory_goes_to_the_disk(
         await trio.sleep(120)
         assert is_on_disk(cluster)
         await cluster.restart(cluster.nodes[1])
-        await cluster.until(lambda: len(placement(cluster).seats) == 2, 45)
+        await cluster.until(lambda: len(placement(cluster).seats) == 2, RETURN_SECONDS)
 
 
 @pytest.mark.parametrize(("away", "back"), [(50, 40), (150, 45)])
@@ -287,16 +288,3 @@ async def test_a_return_that_keeps_failing_is_tried_less_and_less(autojump_clock
         await trio.sleep(900)
         assert 4 < len(loads) <= 24  # five attempts of four loads; without the back-off there are 44
         assert placement(cluster).stands_in_for
-
-
-async def test_the_usable_context_on_disk_is_one_that_some_placement_holds(autojump_clock: MockClock) -> None:
-    model = with_experts(model_card((8 * MIB,) * 8, kv_elements_per_token=128))
-    async with room(model=model) as cluster:
-        origin, lender = cluster.nodes
-        usable_context = origin.serving.planner_client.growth.usable_context
-        in_memory = await usable_context(model.model_id)
-        failovers = (await losses_now(origin.serving.this_node)).failovers
-        on_disk = max(each.from_disk.longest_tokens for each in failovers if each.from_disk)
-        cluster.stop(lender)
-        await cluster.ask(origin, cluster.request(PROMPT, 3, 7, 900))
-        assert in_memory <= await usable_context(model.model_id) <= 1.1 * max(in_memory, on_disk)

@@ -19,11 +19,12 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.absences import STAY_SECONDS, NodeAway
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED, StepWitness
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, Waiting
 from tests.sim.whole_agents import SMALL_MODEL
@@ -37,6 +38,7 @@ class Response:
     tokens: list[int] = field(default_factory=list[int])
     waits_for: set[str] = field(default_factory=set[str])
     error: MeshinferError | None = None
+    reports: list[Interruption] = field(default_factory=list[Interruption])
 
     @property
     def is_right(self) -> bool:
@@ -70,8 +72,9 @@ async def responding(cluster: Cluster, begin_seconds: float = 30.0) -> AsyncGene
                 async for event in events:
                     if isinstance(event, Generated):
                         response.tokens.append(event.token_id)
-                    elif isinstance(event, Waiting) and event.waits_for:
-                        response.waits_for.add(event.waits_for)
+                    elif isinstance(event, Waiting):
+                        response.waits_for |= {event.waits_for} - {""}
+                        response.reports += filter(None, [event.interruption])
         except MeshinferError as error:
             response.error = error
 
@@ -242,13 +245,13 @@ async def test_a_repair_that_replaces_loaded_layers_waits_for_its_predicted_time
         assert (response.is_right, response.waits_for) == (True, {"node1"})
 
 
-async def test_a_node_that_comes_and_goes_evicts_another_model_only_once(autojump_clock: MockClock) -> None:
+async def test_another_model_is_evicted_only_for_a_long_gap(autojump_clock: MockClock) -> None:
     async with room(3, others=[OTHER]) as cluster:
         own, evictions = cluster.nodes[0], list[bool]()
-        for seconds in (10, 40, 40, 60):
+        for seconds in (10, 40, 10):
             for instance in own.instances():
                 await own.serving.planner_client.delete(instance.instance_id)
-            await trio.sleep(1)
+            await trio.sleep(STAY_SECONDS)
             await load(cluster, cluster.model, (0, 1))
             await load(cluster, OTHER, [2])
             async with responding(cluster) as response:
@@ -256,4 +259,4 @@ async def test_a_node_that_comes_and_goes_evicts_another_model_only_once(autojum
             assert response.is_right
             await cluster.settle()
             evictions.append(not own.serving.this_node.instances_of(OTHER.model_id))
-        assert evictions == [False, True, False, False]
+        assert evictions == [False, True, False]

@@ -71,6 +71,7 @@ class EventsApi(Endpoints):
         own, news = self._backend.node_id, News()
         news.own = own
         news.update(self._backend.topology(), (), trio.current_time())  # the initial state produces no notices
+        news.of_interruptions(self._backend.interruptions())
         state: State = live_state(self._backend, self._requests, clock_offset, key_id)
         yield data_event(
             {
@@ -94,6 +95,7 @@ class EventsApi(Endpoints):
             before, state = state, live_state(self._backend, self._requests, clock_offset, key_id)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]
             sentences = [] if key_id else news.update(self._backend.topology(), left, trio.current_time())
+            sentences += [] if key_id else news.of_interruptions(self._backend.interruptions())
             changes = difference(before, state)
             if changes or sentences or trio.current_time() >= sent_at + HEARTBEAT_SECONDS:
                 sent_at = trio.current_time()
@@ -119,6 +121,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
         "instances": {
             one.instance_id: instance_for_guest(one) if key_id else instance_to_json(one, topology) for one in instances
         },
+        "interruptions": {one.model_id: one.to_json() for one in backend.interruptions()},
         "models": {**models},
         "own_models": _own_models(names),
         "requests": {one.request_id: one.to_json(clock_offset) for one in visible},

@@ -287,7 +287,9 @@ class ControlApi(Endpoints):
         found, topology = self._backend.instances(), self._backend.topology()
         awaited = [_awaited_to_json(each) for each in self._backend.members() if each.awaited_by]
         extras = [each.instance_id for each in found if is_extra_among(each, found)]
-        more = {name: value for name, value in {"waiting_for": awaited, "extra_ids": extras}.items() if value}
+        reports = [each.to_json() for each in self._backend.interruptions()]
+        optional = {"waiting_for": awaited, "extra_ids": extras, "interruptions": reports}
+        more = {name: value for name, value in optional.items() if value}
         to_json = instance_for_guest if client_key_id(request) else partial(instance_to_json, topology=topology)
         return await json_made_in_thread(lambda: {"instances": [to_json(each) for each in found], **more})
 
@@ -353,7 +355,8 @@ class ControlApi(Endpoints):
         if (chosen := await form_to_pull(self._backend, self._settings, options.model_id)) is None:
             return options
         with as_parameter("engine"):
-            wanted = form_for(parse_engine_choice(options.engine or "auto"), options.experts_on_disk)
+            engine = parse_engine_choice(options.engine or "auto")
+        wanted = form_for(engine, options.experts_on_disk and not chosen.suits_disk)
         model_id = f"{chosen.alias}:{wanted}" if wanted else await self._available_form(chosen)
         return options.model_copy(update={"model_id": model_id})
 

@@ -7,9 +7,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.units import format_list
+from meshinfer.serving.absences import LOST_SECONDS
 from meshinfer.serving.instances import Instance, instances
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.interruptions import Interruption
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,10 +26,6 @@ class _Seen:
     pool_tokens: int
 
 
-LOST_SECONDS = 5.0
-"""How long a node must be silent before it is reported: a busy machine or a weak signal can pause for a few seconds."""
-
-
 class News:
     """Compares each topology with the one before."""
 
@@ -38,6 +37,7 @@ class News:
         self._silent_since: dict[NodeId, float] = {}
         self._lost: set[NodeId] = set()
         self._instances: dict[InstanceId, _Seen] = {}
+        self._interruptions: set[tuple[object, ...]] = set()
 
     def update(self, topology: Topology, left: Collection[NodeId], now: float) -> list[str]:
         """Notices about what has changed since the last call. Call it at least every LOST_SECONDS.
@@ -49,6 +49,11 @@ class News:
         """
         names = _names([*self._cards.values(), *topology.nodes])
         return [*self._nodes(topology, left, now, names), *self._models(topology, names)]
+
+    def of_interruptions(self, reports: Collection[Interruption]) -> list[str]:
+        """The texts of the reports that are new. An agent's log has them already."""
+        known, self._interruptions = self._interruptions, {each.key for each in reports}
+        return [each.text for each in reports if each.key not in known]
 
     def _nodes(
         self, topology: Topology, left: Collection[NodeId], now: float, names: Mapping[NodeId, str]
@@ -66,7 +71,7 @@ class News:
             if self._cards[node].takes_nothing or node in left:
                 yield f"{names[node]} left."
             elif now - self._silent_since.setdefault(node, now) >= LOST_SECONDS:
-                yield f"{names[node]} no longer responds. Is it switched off, asleep or out of the network?"
+                yield f"{names[node]} was lost. Is it switched off, asleep or out of the network?"
                 self._lost.add(node)
             else:
                 continue
@@ -84,12 +89,9 @@ class News:
         for key, now in self._instances.items():
             last = known.get(key)
             is_new = last is None or (now.state, now.nodes) != (last.state, last.nodes)
-            away = [names[node] for node in now.nodes if node not in working and node in names]
-            if now.state == "broken" and not away and found[key].error.endswith(" is gone"):
-                continue  # that node is back, and the repair follows at once
-            if is_new and now.state == "broken" and away:
-                yield f"{now.model} is waiting for {_listed(away)}, or for other nodes to take over."
-            elif is_new:
+            if now.state == "broken" and (not working.issuperset(now.nodes) or _was_only_cut(found[key])):
+                continue  # an `Interruption` reports the loss, or the node is back and the repair follows at once
+            if is_new:
                 yield _sentence(now, names, _reason(found[key], names))
             elif last and now.state == "ready" and now.pool_tokens != last.pool_tokens:
                 change = "grew" if now.pool_tokens > last.pool_tokens else "shrank"
@@ -101,7 +103,7 @@ class News:
                     continue
                 gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
                 yield (
-                    f"{last.model} stopped, because {_listed(gone)} {'are' if gone[1:] else 'is'} gone. "
+                    f"{last.model} stopped, because {format_list(gone)} {'are' if gone[1:] else 'is'} gone. "
                     "Running or new requests load it again."
                     if gone
                     else f"{last.model} is unloaded."
@@ -131,17 +133,12 @@ def _reason(instance: Instance, names: Mapping[NodeId, str]) -> str:
 
 
 def _sentence(now: _Seen, names: Mapping[NodeId, str], error: str) -> str:
-    where = _listed(names.get(node, f"a node that is gone (…{node[-8:]})") for node in now.nodes)
+    where = format_list(names.get(node, f"a node that is gone (…{node[-8:]})") for node in now.nodes)
     if now.state == "ready":
         return f"{now.model} is ready on {where}."
     if now.state == "loading":
         return f"{now.model} is loading on {where}."
-    if error:
-        return f"{now.model} stopped: {error}. It is loaded again for running responses and new requests."
-    return (
-        f"{now.model} is interrupted, because a node with a part of it is gone. It continues when other nodes have the "
-        f"memory for that part; `meshinfer plan {now.model}` shows what is missing."
-    )
+    return f"{now.model} stopped: {error}. It is loaded again for running responses and new requests."
 
 
 def _names(cards: Iterable[NodeCard]) -> dict[NodeId, str]:
@@ -151,6 +148,6 @@ def _names(cards: Iterable[NodeCard]) -> dict[NodeId, str]:
     return {node: name if count[name] == 1 else f"{name} (…{node[-8:]})" for node, name in by_id.items()}
 
 
-def _listed(names: Iterable[str]) -> str:
-    *others, last = names
-    return f"{', '.join(others)} and {last}" if others else last
+def _was_only_cut(instance: Instance) -> bool:
+    """Whether no seat has failed: its seats lost a node, or each other."""
+    return all(each is None or each.state != "failed" for each in instance.reports)

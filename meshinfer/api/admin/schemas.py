@@ -12,6 +12,7 @@ from meshinfer.models.catalogue import KnownModel
 from meshinfer.planning.plan import Failover
 from meshinfer.planning.slow_nodes import NodeRemark
 from meshinfer.topology.placement import Placement
+from meshinfer.wire.interruptions import AbsentNode, FailoverStep
 
 
 class SeatAnswer(TypedDict):
@@ -75,10 +76,25 @@ class AwaitedNode(TypedDict):
     model_ids: list[str]
 
 
+class InterruptionAnswer(TypedDict):
+    """The nodes that a model lacks, its `next_step`, and the `seconds` until then. `text` says the same for people."""
+
+    model_id: str
+    nodes: list[AbsentNode]
+    next_step: FailoverStep
+    seconds: float | None
+    needs_request: bool
+    taken_by: list[str]
+    context_tokens: int
+    conversation_tokens: int
+    text: str
+
+
 class InstancesAnswer(TypedDict):
     instances: list[InstanceAnswer]
     extra_ids: NotRequired[list[str]]
     waiting_for: NotRequired[list[AwaitedNode]]
+    interruptions: NotRequired[list[InterruptionAnswer]]
 
 
 class LatestPlacements(TypedDict):

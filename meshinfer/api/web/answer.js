@@ -2,7 +2,7 @@
 
 import { ApiError, events, send } from "./api.js";
 import { liveState } from "./live.js";
-import { currentRoute, finalRoute, lostFrom, rerouted } from "./route.js";
+import { causeOf, currentRoute, finalRoute, rerouted } from "./route.js";
 
 /** What the comments of a stream mean (wire/requests.py, `Waiting`). */
 export const PHASES = {
@@ -16,19 +16,22 @@ export const PHASES = {
 
 /**
  * Ask for an answer, and call `update` with each change of it:
- * `{content, reasoning, phase, done, isFailover, isAwaiting, pauses, stats, route, earlier, dropped, warnings}`. Returns the last one.
+ * `{content, reasoning, phase, done, isFailover, isAwaiting, interruption, pauses, stats, route, earlier, dropped, warnings}`. Returns the last one.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
 export async function ask(body, signal, update) {
   const sent = performance.now();
   const seconds = () => (performance.now() - sent) / 1000;
-  let answer = { content: "", reasoning: "", phase: "", done: 0, pauses: [], stats: null };
+  let answer = { model: body.model, content: "", reasoning: "", phase: "", done: 0, pauses: [], stats: null };
   const change = (changes) => update((answer = { ...answer, ...changes }));
   let first = null;
   let last = null;
   let tokens = 0;
-  let pausedAt = null;
+  let isPaused = false;
+  let paused = 0; // seconds, which do not count for the speed
+  let lost = {}; // the cause of the present pause; the mesh may have forgotten it at its end
+  const rate = () => (tokens - 1) / (last - first - paused);
   let finish = null;
   let names = null; // of the nodes that computed it
 
@@ -43,11 +46,14 @@ export async function ask(body, signal, update) {
   for await (const { comment, data } of events(response)) {
     if (comment !== undefined) {
       if (comment.startsWith("waiting for ")) change({ phase: comment.replace("w", "W"), isAwaiting: true });
+      const [, interruption] = comment.match(/^interruption \w+: (.*)/) ?? [];
+      if (interruption) change({ interruption });
       const [, phase, done] = comment.match(/^(\w+) (\d+)%$/) ?? [];
       if (!PHASES[phase]) continue;
-      if (first !== null) pausedAt ??= seconds();
+      isPaused = first !== null;
+      lost = causeOf(answer) ?? lost;
       // An answer also pauses while its KV cache grows, or while it waits for memory.
-      const isFailover = first !== null && (answer.isFailover || phase === "repairing" || lostFrom(answer).length > 0);
+      const isFailover = first !== null && (answer.isFailover || phase === "repairing" || causeOf(answer) !== null);
       change({ phase: PHASES[phase], done: Number(done) / 100, isFailover, isAwaiting: false });
       continue;
     }
@@ -66,6 +72,7 @@ export async function ask(body, signal, update) {
     finish = choice.finish_reason ?? finish;
     const { content, reasoning_content: reasoning } = choice.delta ?? {};
     if (!content && !reasoning) continue;
+    const before = last;
     last = seconds();
     first ??= last;
     tokens += 1;
@@ -74,18 +81,22 @@ export async function ask(body, signal, update) {
       reasoning: answer.reasoning + (reasoning ?? ""),
       phase: "",
       isFailover: false,
+      interruption: "",
       ...rerouted(answer, currentRoute(body.model)),
     };
     if (reasoning) changes.thinking = last - first;
-    if (answer.isFailover) changes.pauses = [...answer.pauses, { nodes: lostFrom(answer), seconds: last - pausedAt }];
-    pausedAt = null;
-    change({ ...changes, stats: { first, tokens, speed: last - first > 0.2 ? (tokens - 1) / (last - first) : null } });
+    if (answer.isFailover) changes.pauses = [...answer.pauses, { ...(causeOf(answer) ?? lost), seconds: last - before }];
+    paused += isPaused ? last - before : 0;
+    isPaused = false;
+    lost = {};
+    change({ ...changes, stats: { first, tokens, speed: last - first - paused > 0.2 ? rate() : null } });
   }
   if (!complete) throw new ApiError("The connection ended before the response was complete.", 0);
-  const spent = last === null ? 0 : last - first;
+  const spent = last === null ? 0 : last - first - paused;
   return change({
     ...rerouted(answer, names ? finalRoute(body.model, names) : currentRoute(body.model)),
     phase: "",
-    stats: { first, tokens, finish, speed: spent > 0 && tokens > 1 ? (tokens - 1) / spent : null },
+    interruption: "",
+    stats: { first, tokens, finish, speed: spent > 0 && tokens > 1 ? rate() : null },
   });
 }

@@ -3,7 +3,8 @@
 import { shortModel } from "./format.js";
 import { html, useEffect, useRef } from "./html.js";
 import { Icon } from "./icons.js";
-import { can, capabilitiesOf, liveState, useLive } from "./live.js";
+import { stateOf } from "./layers.js";
+import { can, capabilitiesOf, liveState, useLive, weightsOf } from "./live.js";
 
 /** Those of `models` that generate text, and the own models on them. */
 export function chatModels(models) {
@@ -21,16 +22,20 @@ export function usualModel(models, instances) {
 }
 
 export function ModelChoice({ model, onChange, disabled }) {
-  const models = chatModels(useLive().models);
+  const live = useLive();
+  const models = chatModels(live.models);
   const ids = Object.keys(models).sort();
-  const about = { ready: "", "": " · loads at the first message" };
+  const about = (id) => {
+    const [tone, words] = stateOf(live, weightsOf(id), models[id].instance_state) ?? ["", "loads at the first message"];
+    return tone === "good" ? "" : ` · ${words}`;
+  };
   return html`<label class="model-choice">
     <span class="hidden">Model</span>
     <select value=${model} disabled=${disabled || ids.length === 0} onChange=${(event) => onChange(event.target.value)}>
       ${ids.length === 0 && html`<option value=${model}>No model yet</option>`}
       ${ids.map(
         (id) =>
-          html`<option key=${id} value=${id}>${shortModel(id)}${capabilitiesOf(id).includes("vision") && " · images"}${about[models[id].instance_state] ?? ` · ${models[id].instance_state}`}</option>`,
+          html`<option key=${id} value=${id}>${shortModel(id)}${capabilitiesOf(id).includes("vision") && " · images"}${about(id)}</option>`,
       )}
     </select>
   </label>`;

@@ -1,7 +1,7 @@
 // Which node has which layers of a model, as one bar, and other facts of a placement.
 
 import { count, layerRanges, listed } from "./format.js";
-import { html } from "./html.js";
+import { html, said } from "./html.js";
 import { nodeColour, nodeName, useLive } from "./live.js";
 
 /** The state of an instance: the tone of its tag, and its words. */
@@ -12,10 +12,23 @@ const STATES = {
   broken: ["bad", "stopped"],
 };
 
-/** The entry of `STATES` for an instance, or the laptops that it waits for. */
+/** The entry of `STATES` for a model's instance in this `state`, unless it waits for laptops or runs from disk. */
+export function stateOf({ members, interruptions }, model, state) {
+  const report = interruptions[model];
+  if (state === "ready" && ["on_disk", "return"].includes(report?.next_step)) return ["busy", "from disk"];
+  const awaited = Object.values(members).filter((one) => one.awaited_by.includes(model));
+  const away = report && state !== "loading" && state !== "placing" ? report.nodes : awaited;
+  return away.length ? ["busy", `waiting for ${listed(away.map((one) => one.name))}`] : STATES[state];
+}
+
 export function useInstanceState({ model_id: model, state }) {
-  const names = Object.values(useLive().members).filter((one) => one.awaited_by.includes(model)).map((one) => one.name);
-  return names.length ? ["busy", `waiting for ${listed(names)}`] : STATES[state];
+  return stateOf(useLive(), model, state);
+}
+
+/** What the loss of a laptop means for a model, in the agent's words. */
+export function Interruption({ model }) {
+  const report = useLive().interruptions[model];
+  return report ? html`<p class="hint interruption" role="status">${said(report.text)}</p>` : null;
 }
 
 /** An entry for a list of facts: the KV cache that all answers share. An embedder has none. */

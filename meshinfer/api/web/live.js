@@ -24,6 +24,7 @@ let state = {
   links: {},
   members: {},
   instances: {},
+  interruptions: {},
   models: {},
   own_models: {},
   pulls: {},
@@ -102,12 +103,12 @@ export function inOrder(nodes) {
   return Object.keys(nodes).sort((one, other) => key(one).localeCompare(key(other), undefined, { numeric: true }));
 }
 
-/** The nodes that were lost or left in the last seconds: the cause when an answer pauses. */
+/** `{name, state}` of the nodes that were lost or left in the last seconds: the cause when an answer pauses. */
 export function lostNodes() {
   const since = nodeTime() - LOSS_SECONDS;
   return Object.entries(state.members)
     .filter(([, member]) => member.since > since)
-    .map(([id]) => nodeName(id));
+    .map(([id, { state: how }]) => ({ name: nodeName(id), state: how === "left" || how === "paused" ? how : "lost" }));
 }
 
 /** Connect again now, for example after signing in. */
@@ -196,5 +197,6 @@ function publish(changes) {
     nodeNames.add(changes.nodes[id].name);
     seen.set(id, { name: changes.nodes[id].name, position: seen.get(id)?.position ?? seen.size });
   }
+  for (const { name } of Object.values(changes.interruptions ?? {}).flatMap((one) => one.nodes)) nodeNames.add(name);
   for (const listener of listeners) listener();
 }

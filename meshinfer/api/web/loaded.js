@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel, timeLeft } from "./format.js";
 import { html, said, useState } from "./html.js";
-import { Engines, Layers, Pool, useInstanceState } from "./layers.js";
+import { Engines, Interruption, Layers, Pool, useInstanceState } from "./layers.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
@@ -64,7 +64,7 @@ function Instance({ instance }) {
       <span class=${`tag ${tone}`}>${words}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
     </div>
     ${instance.state === "loading" && html`<progress value=${instance.progress} aria-label="Loaded" />`}
-    ${instance.from_disk && html`<p class="hint">Experts are read from disk since a laptop was lost. The model returns to memory when the mesh has room again.</p>`}
+    <${Interruption} model=${model} />
     <${Layers} seats=${instance.seats} />
     <dl class="facts">
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>

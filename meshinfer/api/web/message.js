@@ -4,11 +4,11 @@ import { PHASES } from "./answer.js";
 import { Copy } from "./copy.js";
 import { sizeOf } from "./files.js";
 import { bytes, count, listed, percent, seconds, shortModel, speed, timeLeft } from "./format.js";
-import { html, useEffect, useState } from "./html.js";
+import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive, weightsOf } from "./live.js";
 import { Problem, retries } from "./problem.js";
-import { lostFrom, Route } from "./route.js";
+import { causeOf, Route } from "./route.js";
 import { Thumbnails } from "./thumbnails.js";
 
 const LONG_CHARACTERS = 1200;
@@ -36,7 +36,7 @@ export function Message({ message, writing, again, edit, fix }) {
     ${writing && (message.phase || !(message.content || message.reasoning)) && html`<${Waiting} message=${message} />`}
     ${(message.pauses ?? []).map(
       (pause) =>
-        html`<p class="event"><${Icon} name="mesh" />${left(pause.nodes)} during this response. It resumed after ${seconds(pause.seconds)}.</p>`,
+        html`<p class="event"><${Icon} name="mesh" />${loss(pause)} during this response. It resumed after ${seconds(pause.seconds)}.</p>`,
     )}
     ${message.unfinished && !writing && html`<p class="event">This response is incomplete. The page was closed, or another tab is still generating it.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
@@ -66,8 +66,9 @@ function File({ file }) {
   </details>`;
 }
 
-function left(nodes) {
-  return `${nodes?.length ? listed(nodes) : "A node"} left`;
+function loss({ nodes, how = "lost" }) {
+  if (!nodes?.length) return "A part of the model stopped";
+  return `${listed(nodes)} ${how === "left" ? how : `${nodes.length > 1 ? "were" : "was"} ${how}`}`;
 }
 
 /** The module for markdown is loaded with the first answer. Until then the text is shown as it is. */
@@ -90,7 +91,7 @@ function Reasoning({ message, writing }) {
 
 /** What the node does before the first token, and while the answer pauses. */
 function Waiting({ message }) {
-  const { requests, instances } = useLive();
+  const { requests, instances, interruptions } = useLive();
   // The stream itself is silent for its first seconds (docs/reference/http-api.md).
   const own = Object.values(requests)
     .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === weightsOf(message.model))
@@ -99,12 +100,15 @@ function Waiting({ message }) {
   const done = message.phase ? message.done : (own?.phase_done ?? 0);
   const instance = Object.values(instances).find((one) => one.model_id === weightsOf(message.model));
   const where = instance && phase === PHASES.loading ? ` on ${placesOf(instance)}` : "";
-  const cause = message.isFailover ? `${left(lostFrom(message))}. ` : "";
+  const cause = message.isFailover ? `${loss(causeOf(message) ?? {})}. ` : "";
   const outlook = message.isAwaiting ? "The response is paused and will resume by itself." : `${cause}The response will resume shortly.`;
+  // The live report counts down. Only the stream knows if this conversation waits because of its length.
+  const report = interruptions[weightsOf(message.model)];
+  const interruption = ["wait", "repair", "switch"].includes(report?.next_step) ? report.text : message.interruption;
   return html`<div class="waiting">
     <span class="dots" aria-hidden="true"><i /><i /><i /></span>
     <span>
-      ${message.content && html`<strong>${outlook}</strong> `}
+      ${interruption ? html`<strong>${said(interruption)}</strong> ` : message.content && html`<strong>${outlook}</strong> `}
       ${phase}${where}${done > 0 ? `: ${percent(done)}${where && timeLeft(instance)}` : " …"}
     </span>
     ${done > 0 && html`<progress value=${done} aria-label=${phase} />`}

@@ -3,7 +3,7 @@
 import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed, timeLeft } from "./format.js";
 import { html, useMemo, useSize, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { joinedSeats, Layers, useInstanceState } from "./layers.js";
+import { Interruption, joinedSeats, Layers, useInstanceState } from "./layers.js";
 import { arrange, between } from "./layout.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { activityOf, hopsOf } from "./traffic.js";
@@ -156,12 +156,14 @@ function Pipeline({ instance, onChoose }) {
   const { answers, isPrefill, speed: tokensPerSecond } = instance.activity;
   const [tone, state] = useInstanceState(instance);
   const working = instance.placement.embedder ? "embedding" : isPrefill ? "prefill" : [count(answers, "request"), tokensPerSecond > 0 && speed(tokensPerSecond)].filter(Boolean).join(" · ");
+  const isWaiting = instance.state === "broken";
   const [choose, leave] = [() => onChoose(instance.instance_id), () => onChoose(null)];
   return html`<li class="card" tabindex="0" onPointerEnter=${choose} onFocus=${choose} onPointerLeave=${leave} onBlur=${leave}>
     <div class="title">
       <b>${shortModel(instance.model_id)}</b>
-      <span class=${`tag ${answers ? "live" : tone}`}>${answers ? working : state}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
+      <span class=${`tag ${answers && !isWaiting ? "live" : tone}`}>${answers && !isWaiting ? working : state}${instance.state === "loading" && ` ${percent(instance.progress)}${timeLeft(instance)}`}</span>
     </div>
     <${Layers} seats=${instance.seats} />
+    <${Interruption} model=${instance.model_id} />
   </li>`;
 }

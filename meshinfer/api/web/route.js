@@ -26,9 +26,11 @@ export function rerouted(answer, route) {
   return { route, earlier: [...before].filter((name) => !route.some((stop) => stop.name === name)) };
 }
 
-/** The names of the laptops of this answer that were lost just now. */
-export function lostFrom({ route }) {
-  return lostNodes().filter((name) => route?.some((stop) => stop.name === name));
+/** Why this answer pauses: `{nodes, how}` with the names of its absent laptops, and `lost`, `left` or `paused`. null if unknown. */
+export function causeOf({ model, route }) {
+  const reported = liveState().interruptions[weightsOf(model)]?.nodes ?? [];
+  const away = [...reported, ...lostNodes()].filter(({ name, state }) => state !== "back" && route?.some((stop) => stop.name === name));
+  return away.length ? { nodes: [...new Set(away.map(({ name }) => name))], how: away[0].state } : null;
 }
 
 export function Route({ message: { route, earlier = [] } }) {

@@ -32,7 +32,9 @@ def findings(
     nodes: dict[str, Any] = sections["nodes"]
     if nodes.get(here, {}).get("warning") == REMOVED:  # that explains all silent nodes
         return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
-    found = [_agent(here, nodes, installed), *_nodes(here, nodes, sections["links"], tuple(tunnels))]
+    found = [_agent(here, nodes, installed)]
+    if len(nodes) > 1 or not (sections["members"] or sections.get("interruptions")):  # else it is known why it is alone
+        found += _nodes(here, nodes, sections["links"], tuple(tunnels))
     if len({node["version"] for node in nodes.values()}) > 1:
         text, _, do = versions(nodes).plain.partition(". ")
         found.append(Finding("versions", text, do, "notice"))
@@ -150,8 +152,12 @@ def _models(sections: Mapping[str, Any]) -> list[Finding]:
             )
         ]
     awaited = {model: one["name"] for one in sections["members"].values() for model in one.get("awaited_by", ())}
-    waiting = [Finding("models", f"{model} is waiting for {name}", state="bad") for model, name in awaited.items()]
-    return waiting + [
+    reports = sections.get("interruptions", {})
+    texts = {model: f"{model} is waiting for {name}" for model, name in awaited.items()}  # of an earlier release
+    texts |= {model: one["text"].removesuffix(".") for model, one in reports.items()}
+    going_on = {model for model, one in reports.items() if one["next_step"] != "wait"}
+    found = [Finding("models", text, state="notice" if model in going_on else "bad") for model, text in texts.items()]
+    return found + [
         Finding(
             "models",
             f"{one['model_id']} is interrupted{': ' if one['error'] else ''}{one['error']}",
@@ -159,5 +165,5 @@ def _models(sections: Mapping[str, Any]) -> list[Finding]:
             "bad",
         )
         for one in sections["instances"].values()
-        if one["state"] == "broken" and one["model_id"] not in awaited
+        if one["state"] == "broken" and one["model_id"] not in texts
     ]

@@ -4,14 +4,14 @@
                                  `switch_delay`                  `STAY_SECONDS`
 
 Only a request starts the switch, so an idle model keeps its layers for the node's return. The node that reads the experts
-starts the return, also when idle. An elected planner may have just restarted, and would not know that it flaps.
+starts the return, also when idle. The elected planner does not: it may be the node that was away, and has not seen its own absences.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -20,7 +20,9 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.engines import free_for
 from meshinfer.planning.failovers import disk_pause, disk_repair
+from meshinfer.planning.losses import PlacedModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.query import PlanQuery
@@ -28,7 +30,7 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.room import checked, grown
 from meshinfer.planning.settling import Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.absences import Absence, NodeAway, switch_delay
+from meshinfer.serving.absences import STAY_SECONDS, Absence, NodeAway
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.losses import placed_model
 from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
@@ -42,8 +44,6 @@ from meshinfer.wire.messages import Place
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
-STAY_SECONDS = 30.0
-"""How long a node must have been back before it gets its layers. It doubles with each further switch to the disk."""
 CALM_SECONDS = 3600.0
 """A switch that is this old no longer counts."""
 RETRY_SECONDS = 20.0
@@ -53,7 +53,7 @@ load that fails, which may have read many GB."""
 
 @dataclass(slots=True)
 class _Switches:
-    """How often an instance has gone to this node's disk lately."""
+    """How often an instance has gone to a disk lately."""
 
     count: int = 0
     at: float = -math.inf
@@ -71,11 +71,27 @@ class _Switches:
 
     @property
     def stay_seconds(self) -> float:
+        """How long a node must have been back before it gets its layers."""
         return STAY_SECONDS * 2 ** max(0, self.count - 1)
 
     @property
     def retry_seconds(self) -> float:
         return min(RETRY_SECONDS * 2**self.failed_loads, CALM_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class _Loss:
+    """The inputs of a search for a repair from a disk."""
+
+    placed: PlacedModel
+    before: Topology
+    """With the last cards of `absent`."""
+    away: Collection[NodeId]
+    """All nodes that the repair must not use."""
+    absent: list[Absence]
+    """Those with a seat."""
+    has_lost_seats: bool
+    unfit: Collection[NodeId]
 
 
 class DiskFailovers:
@@ -85,6 +101,8 @@ class DiskFailovers:
         self._node, self._planner = this_node, planner
         self._candidates = NextPlacements(this_node)
         self._switches: dict[InstanceId, _Switches] = {}
+        self._longest: dict[ModelId, tuple[object, int]] = {}
+        """The last result of `longest_tokens`, and what it was computed from."""
 
     # --- the switch -----------------------------------------------------------------------------
 
@@ -94,12 +112,78 @@ class DiskFailovers:
         Raises:
             NodeAway: it is too early for the switch.
         """
+        place, away = await self._switch(model_id, tokens, avoid, images=images)
+        if away and away.defers_repair:
+            raise away
+        return place
+
+    async def outlook(self, model_id: ModelId, tokens: int) -> NodeAway | None:
+        """What `ask` decides by, also once the switch is due. None if there will be none."""
+        return (await self._switch(model_id, tokens, (), images=False))[1]
+
+    async def longest_tokens(self, model_id: ModelId) -> int:
+        """The longest conversation for which `ask` finds a disk. 0 if no node is away, or if the model cannot use one."""
+        if (loss := await self._loss(model_id, ())) is None:
+            return 0
+        search = loss.placed.disk_repair(loss.before, loss.away, self._node.settings.prefill_chunk_tokens)
+        search = replace(search, unfit=loss.unfit)
+        # The search takes ten plans, and every request asks for the context.
+        nodes = [(each.node_id, free_for(each, search.card), each.models, each.parts) for each in search.left.nodes]
+        key = search.old, search.unfit, loss.away, nodes
+        known_for, tokens = self._longest.get(model_id, (None, 0))
+        if known_for != key:
+            tokens: int = await self._node.in_thread(search.longest_tokens)
+            if not (loss.has_lost_seats or search.old.stands_in_for):  # the disk stands in only for absent memory
+                tokens = min(tokens, await self._planner.node_waits.context_with_lost(search.card))
+            self._longest[model_id] = key, tokens
+        return tokens
+
+    async def _switch(
+        self, model_id: ModelId, tokens: int, avoid: Collection[NodeId], *, images: bool
+    ) -> tuple[Place | None, NodeAway | None]:
+        """The switch, and its time if it has to wait for nodes."""
         node, waits, tokens = self._node, self._planner.node_waits, max(1, tokens)
+        if (loss := await self._loss(model_id, avoid)) is None:
+            return None, None
+        placed, old, absent, before = loss.placed, loss.placed.placement, loss.absent, loss.before
+        if not (loss.has_lost_seats or old.stands_in_for):
+            # A repair in memory may have left too little for this conversation.
+            if not (absent := await waits.needed(model_id, tokens)):
+                return None, None
+            before = Topology.of((*(each.card for each in absent), *before.nodes), before.links)
+        search = partial(disk_repair, placed, before, loss.away, tokens, node.settings.prefill_chunk_tokens)
+        plan: Plan | str = await node.in_thread(partial(search, images=images, unfit=loss.unfit))
+        if isinstance(plan, str):
+            log.debug("%s does not continue from a disk: %s", model_id, plan or "it fits into memory")
+            return None, None
+        new = plan.placement
+        workload = Workload(new.context_tokens, new.concurrency, images=images)
+        place = Place(model_id, workload, Constraints.like(new), new, tuple(sorted(avoid))[:256], is_fixed=new.is_fixed)
+        if not (absent and before.by_id.keys() >= {*old.node_ids}):
+            return place, None
+        pause_seconds = await node.in_thread(partial(disk_pause, placed, plan, before, loss.away, tokens))
+        delay = waits.absences().disk_delay(pause_seconds, absent)
+        now, due_at = trio.current_time(), min(each.since for each in absent) + delay
+        return place, NodeAway(
+            model_id,
+            absent,
+            now,
+            defers_repair=now < due_at,
+            next_step="switch",
+            due_at=due_at,
+            pause_seconds=pause_seconds,
+        )
+
+    async def _loss(self, model_id: ModelId, avoid: Collection[NodeId]) -> _Loss | None:
+        """None unless the model is a mixture of experts that has been placed before, and a node is away."""
+        node, waits = self._node, self._planner.node_waits
         instance_id, old = self._last(model_id)
         if old is None:
             return None
         topology, absences = node.mesh.topology(), waits.absences()
         away = absences.absent.keys() | avoid
+        if old.stands_in_for:  # a larger pool must not bring the model back early
+            away |= {*absences.returning(trio.current_time())} - {*old.node_ids}
         lost = [each for each in old.node_ids if each in away or each not in topology.by_id]
         if not (lost or old.stands_in_for or absences.absent):
             return None
@@ -107,25 +191,14 @@ class DiskFailovers:
         if card is None or card.digest != old.model_digest or not any(layer.experts for layer in card.layers):
             return None
         absent = [absences.absent[each] for each in lost if each in absences.absent]
-        # A repair in memory may have left too little for this conversation.
-        if not (lost or old.stands_in_for or (absent := await waits.needed(model_id, tokens))):
-            return None
-        before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
-        placed, chunk_tokens = placed_model(node, card, old, instance_id), node.settings.prefill_chunk_tokens
-        terms = placed, before, away, tokens, chunk_tokens
-        plan: Plan | str = await node.in_thread(
-            partial(disk_repair, *terms, images=images, unfit=self._planner.failing_nodes(instance_id))
+        return _Loss(
+            placed=placed_model(node, card, old, instance_id),
+            before=Topology.of((*(each.card for each in absent), *topology.nodes), topology.links),
+            away=away,
+            absent=absent,
+            has_lost_seats=bool(lost),
+            unfit=self._planner.failing_nodes(instance_id),
         )
-        if isinstance(plan, str):
-            log.debug("%s does not continue from a disk: %s", model_id, plan or "it fits into memory")
-            return None
-        if absent and before.by_id.keys() >= {*old.node_ids}:
-            pause_seconds = await node.in_thread(partial(disk_pause, placed, plan, before, away, tokens))
-            self._check_is_due(model_id, absent, pause_seconds)
-        new = plan.placement
-        workload = Workload(new.context_tokens, new.concurrency, images=images)
-        out_of_reach = tuple(sorted(avoid))[:256]
-        return Place(model_id, workload, Constraints.like(new), new, out_of_reach, is_fixed=new.is_fixed)
 
     def _last(self, model_id: ModelId) -> tuple[InstanceId, Placement | None]:
         """The model's instance as it last served, or the placement that it had before it was unloaded."""
@@ -134,13 +207,6 @@ class DiskFailovers:
         if first := min(known, key=keeping_order, default=None):
             return first.instance_id, first.placement
         return instance_id_for(model_id), self._planner.last_placements.of(model_id)
-
-    def _check_is_due(self, model_id: ModelId, absent: Sequence[Absence], pause_seconds: float) -> None:
-        now, stalled = trio.current_time(), self._planner.node_waits.absences().stalled
-        # The switch needs the other half of the time for which responses wait.
-        delay = min(switch_delay(pause_seconds, absent, stalled), self._node.settings.node_wait_seconds / 2)
-        if now < min(each.since for each in absent) + delay:
-            raise NodeAway(model_id, absent, now, defers_repair=True)
 
     # --- the return -----------------------------------------------------------------------------
 
@@ -155,16 +221,23 @@ class DiskFailovers:
                     except MeshinferError as error:
                         log.info("%s stays on the disk: %s", instance.placement.model_id, error)
 
+    def seconds_until_return(self, instance: Instance, nodes: Collection[NodeId]) -> float | None:
+        """Until these nodes have stayed long enough. None if they have, or if this node is one: it has not seen its return."""
+        arrived_at, now = self._planner.node_waits.absences().arrived_at, trio.current_time()
+        stay_seconds = self._switches.get(instance.instance_id, _Switches()).stay_seconds
+        seconds = max(arrived_at.get(each, now) for each in nodes) + stay_seconds - now
+        return seconds if seconds > 0 and self._node.node_id not in nodes else None
+
     def _nodes_to_return_to(self, instance: Instance) -> frozenset[NodeId]:
         """The nodes that have stayed long enough, if this node should try to return the instance now."""
         node, placement, now = self._node, instance.placement, trio.current_time()
         reader = next((seat.node_id for seat in placement.seats if seat.offload.disk_expert_layers), None)
-        is_own = placement.stands_in_for is not None and reader == node.node_id
-        if not is_own and instance.instance_id not in self._switches:
+        is_on_disk = placement.stands_in_for is not None
+        if not is_on_disk and instance.instance_id not in self._switches:
             return frozenset()
         switches = self._switches.setdefault(instance.instance_id, _Switches())
-        switches.observe(is_own, now)
-        if not is_own or node.mesh.is_resuming() or not node.is_usable(instance):
+        switches.observe(is_on_disk, now)  # on every node, for its reports
+        if not is_on_disk or reader != node.node_id or node.mesh.is_resuming() or not node.is_usable(instance):
             return frozenset()
         absences = self._planner.node_waits.absences()
         stayed = {each for each, at in absences.arrived_at.items() if now >= at + switches.stay_seconds}
@@ -211,7 +284,7 @@ class DiskFailovers:
                 card,
                 chunk_tokens,
             )
-            # Without a further node, a smaller pool is what has sent the conversation to the disk.
+            # If the earlier seats bring no further node, their pool was too small before. It must now match the disk's.
             least_tokens = placement.pool_tokens if {*home.node_ids} <= {*placement.node_ids} else tokens + 1
             query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
             if same.pool_tokens >= least_tokens and (plan := await self._node.in_thread(partial(checked, query, same))):

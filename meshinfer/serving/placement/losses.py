@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+
+import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.planning.failovers import failovers
 from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import MeshLosses, Preview
+from meshinfer.planning.plan import Failover, MeshLosses, Preview
+from meshinfer.serving.absences import Absences
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 
 
@@ -27,7 +32,7 @@ def placed_model(
     )
 
 
-async def losses_now(this_node: ThisNode) -> MeshLosses:
+async def losses_now(this_node: ThisNode, absences: Absences | None = None) -> MeshLosses:
     """The single points of failure, the layers that are lost already, and the expected pauses of failovers."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
     cards: dict[ModelId, ModelCard] = {}
@@ -49,10 +54,11 @@ async def losses_now(this_node: ThisNode) -> MeshLosses:
         pauses = tuple(failover for each in serving for failover in failovers(each, topology, of_nodes, chunk))
         return MeshLosses(of_nodes, lost_layers(topology, cards), pauses)
 
-    return await this_node.in_thread(compute)
+    found: MeshLosses = await this_node.in_thread(compute)
+    return replace(found, failovers=_with_waits(found.failovers, this_node, topology, absences))
 
 
-async def with_losses(this_node: ThisNode, preview: Preview) -> Preview:
+async def with_losses(this_node: ThisNode, preview: Preview, absences: Absences | None = None) -> Preview:
     """`preview` with the nodes of its chosen plan without which the model would wait, or go on from a disk."""
     if not preview.plans:
         return preview
@@ -69,4 +75,17 @@ async def with_losses(this_node: ThisNode, preview: Preview) -> Preview:
         pauses = failovers(placed, topology, found, chunk) if has_experts else ()
         return replace(preview, losses=found, disk_failovers=tuple(each for each in pauses if each.from_disk))
 
-    return await this_node.in_thread(compute)
+    found: Preview = await this_node.in_thread(compute)
+    return replace(found, disk_failovers=_with_waits(found.disk_failovers, this_node, topology, absences))
+
+
+def _with_waits(
+    predicted: Iterable[Failover], this_node: ThisNode, topology: Topology, absences: Absences | None
+) -> tuple[Failover, ...]:
+    """Add how long responses would wait if the node fell silent now. Without `absences`, it has not been away before."""
+    absences, found = absences or Absences(this_node.settings.node_wait_seconds), list[Failover]()
+    for each in predicted:
+        seconds = absences.delay(each, [absences.if_lost(topology.by_id[each.node_id], trio.current_time())])
+        from_disk = each.from_disk and replace(each.from_disk, wait_seconds=seconds)
+        found.append(replace(each, wait_seconds=seconds, from_disk=from_disk))
+    return tuple(found)

@@ -47,6 +47,7 @@ from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_
 from meshinfer.serving.placement.extra_placing import ExtraPlacing
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
+from meshinfer.serving.placement.interruptions import Interruptions
 from meshinfer.serving.placement.leasing import NEWS_SECONDS
 from meshinfer.serving.placement.next_placements import satisfies
 from meshinfer.serving.placement.planner_service import PlannerService
@@ -92,6 +93,7 @@ class PlannerClient:
         self.eviction = Eviction(this_node, planner, self.place)
         self.disk_failovers = DiskFailovers(this_node, planner)
         self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers)
+        self.interruptions = Interruptions(this_node, self.node_waits, self.disk_failovers, self.growth)
         self.loads = RememberedLoads(this_node)
         self._asks = defaultdict[ModelId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(ASKS_AT_ONCE))
 
@@ -179,6 +181,20 @@ class PlannerClient:
             if from_disk:
                 return await self.eviction.place_first([replace(from_disk, least_pool_tokens=1)], True)
             return await self._place_for_request(ask, tokens, is_repair=is_repair)
+
+    async def naming_length(self, error: NodeAway, model_id: ModelId, tokens: int) -> NodeAway:
+        """`error`, or one that names both lengths if a conversation shorter than `tokens` would need no absent node."""
+        if error.next_step != "wait":
+            return error
+        try:
+            context_tokens = await self.growth.present_context(model_id)
+        except MeshinferError:  # only the absent nodes have its card
+            return error
+        if not 0 < context_tokens < tokens:
+            return error
+        is_listed = bool(self.growth.briefly_absent(model_id))
+        now = trio.current_time()
+        return NodeAway(model_id, error.absent, now, defers_repair=is_listed, lengths=(tokens, context_tokens))
 
     async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
         """Place a model with the options of its last load, or else with any pool that holds `tokens`.

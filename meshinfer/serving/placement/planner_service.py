@@ -514,11 +514,14 @@ class PlannerService:
         Returns its id, the unusable instance that will be replaced, if any, and the first epoch to try.
         """
         by_id = {instance.instance_id: instance for instance in self._not_deleted(ask.model_id)}
+        absent_seats = [seat for each in self.node_waits.absences().absent.values() for seat in each.card.seats]
         replica = 0
         while True:
             instance_id = instance_id_for(ask.model_id, replica)
             old = by_id.get(instance_id)
-            epoch = max(self._seats.next_epoch(instance_id), old.epoch + 1 if old else 1)
+            # After a restart, only the stored cards tell which epochs the sleeping nodes will bring back.
+            asleep = (seat.epoch for seat in absent_seats if seat.instance_id == instance_id)
+            epoch = max(self._seats.next_epoch(instance_id), old.epoch + 1 if old else 1, max(asleep, default=0) + 1)
             if replica == 0:
                 epoch = max(epoch, ask.deleted_epoch + 1)
             if epoch <= LAST_EPOCH and (old is None or not self._this_node.is_usable(old, ask.out_of_reach)):

@@ -36,6 +36,7 @@ from meshinfer.planning.room import grown
 from meshinfer.planning.settling import can_shift
 from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, Absence
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
@@ -61,61 +62,74 @@ class PoolGrowth:
         self._eviction = eviction
         self._growing = Locks[ModelId]()
         self._longest: dict[tuple[ModelId, bool], tuple[Hashable, int]] = {}
-        """By model and use of the disk, the memory of the nodes at the last request, and the longest context that it holds."""
+        """By model and whether absent nodes count, the memory of the nodes at the last request, and the longest context that it holds."""
 
     async def usable_context(self, model_id: ModelId, card: ModelCard | None = None) -> int:
         """The longest conversation to which the model's pool can grow, if all unpinned models are evicted.
 
-        If the model does not fit beside the pinned ones, this is what it would have without them. If it does not fit at all, it
-        is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.
-        For the same reason, nodes that were lost lately still count. A model that no node stores needs its `card`.
+        Nodes that were lost just now still count, so that no client shortens its conversation for a gap. If the model does not
+        fit without the absent nodes or beside the pinned models, this is what it would have otherwise. If it does not fit at
+        all, it is its own limit. A request then gets the refusal that names the cause. A model that no node stores needs its
+        `card`.
         """
         card = card or (await self._this_node.model_cards.get(model_id)).card
         if card.embedder:
             return context_limit(card)
-        own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]
-        fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
-        chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
-        kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
-        constraints = Constraints.like(own[0].stands_in_for or own[0]) if own else Constraints()
-        kept = self._this_node.pinned() - {model_id}
-        terms = card, fixed_on, kv_format, constraints
-        longest = await self._longest_beside(kept, *terms)
-        if own and own[0].stands_in_for:
-            on_disk = replace(constraints, disk_experts="now")
-            there = await self._longest_beside(kept, card, fixed_on, own[0].kv_format, on_disk, stands_in=True)
-            longest = max(longest, there)
-        longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
+        kept, expected = self._this_node.pinned() - {model_id}, self._planner.node_waits.expected(model_id)
+        if longest := await self.present_context(model_id, card):
+            expected = self.briefly_absent(model_id)
+        if expected or not longest:
+            longest = max(longest, await self._longest_beside(kept, card, expected))
+        longest = longest or await self._longest_beside((), card, expected)
         return min(longest, context_limit(card)) or context_limit(card)
 
-    async def _longest_beside(
-        self,
-        kept: Collection[ModelId],
-        card: ModelCard,
-        only_on: Collection[NodeId],
-        kv_format: KvFormat,
-        constraints: Constraints,
-        *,
-        stands_in: bool = False,
-    ) -> int:
-        """The longest context in the memory that the `kept` models leave. A repair that `stands_in` has no absent node."""
-        freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
-        absent = () if stands_in else self._planner.node_waits.expected_cards(card.model_id)
-        expected = {each.node_id: each for each in absent}
-        staying = {each.node_id: each for each in self._this_node.mesh.topology().nodes if not each.takes_nothing}
+    async def present_context(self, model_id: ModelId, card: ModelCard | None = None) -> int:
+        """The longest conversation that needs no absent node, in memory or from a disk. 0: none."""
+        card = card or (await self._this_node.model_cards.get(model_id)).card
+        absences, limit = self._planner.node_waits.absences(), context_limit(card)
+        running = (each for each in self._running(model_id) if not absences.of(each))
+        pools = [each.placement.pool_tokens for each in running]
+        in_memory = await self._longest_beside(self._this_node.pinned() - {model_id}, card, ())
+        on_disk = await self._disks.longest_tokens(model_id) if self._disks and in_memory < limit else 0
+        return min(max(in_memory, on_disk, *pools), limit)
+
+    def briefly_absent(self, model_id: ModelId) -> list[Absence]:
+        """The absent nodes whose memory the usable context still counts. A longer conversation waits for them."""
+        if any(each.placement.stands_in_for for each in self._running(model_id)):
+            return []
+        lost_at = trio.current_time() - LONGEST_DELAY_SECONDS
+        expected = self._planner.node_waits.expected(model_id)
+        return [each for each in expected if each.since - each.earlier_gap_seconds > lost_at]
+
+    def _running(self, model_id: ModelId) -> list[Instance]:
+        return [each for each in self._this_node.instances_of(model_id) if each.state != "broken"]
+
+    async def _longest_beside(self, kept: Collection[ModelId], card: ModelCard, returned: Collection[Absence]) -> int:
+        """The longest context in the memory that the `kept` models leave, on the present nodes and the `returned` ones."""
+        node, absences = self._this_node, self._planner.node_waits.absences()
+        own = [each.placement for each in self._running(card.model_id)]
+        fixed_on = {node_id for each in own if each.is_fixed for node_id in (each.stands_in_for or each).node_ids}
+        chosen = own[0].kv_cache if own else node.settings.kv_cache
+        kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
+        constraints = Constraints.like(own[0]) if own else Constraints()
+        away = {*absences.absent}
+        if own and own[0].stands_in_for:
+            away.update(absences.napping(trio.current_time()))
+        present = (each for each in node.mesh.topology().nodes if each.node_id not in away)
+        freed = [each.instance_id for each in node.instances() if each.placement.model_id not in kept]
         nodes = [
-            reduce(NodeCard.with_freed, freed, node)
-            for node in (expected | staying).values()
-            if engines_on(node, card) and (not only_on or node.node_id in only_on)
+            reduce(NodeCard.with_freed, freed, each)
+            for each in (*(absence.card.emptied for absence in returned), *present)
+            if engines_on(each, card) and (not fixed_on or each.node_id in fixed_on)
         ]
         key = (card.digest, kv_format, constraints, *((each.node_id, free_for(each, card)) for each in nodes))
-        known_for, longest = self._longest.get((card.model_id, stands_in), ((), 0))
+        known_for, longest = self._longest.get((card.model_id, bool(returned)), ((), 0))
         if known_for != key:
-            chunk_tokens = self._this_node.settings.prefill_chunk_tokens
-            longest: int = await self._this_node.in_thread(
+            chunk_tokens = node.settings.prefill_chunk_tokens
+            longest: int = await node.in_thread(
                 partial(longest_context, card, nodes, chunk_tokens, kv_format, constraints)
             )
-            self._longest[card.model_id, stands_in] = key, longest
+            self._longest[card.model_id, bool(returned)] = key, longest
         return longest
 
     async def grow(

@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.serving.absences import NodeAway
@@ -33,6 +33,8 @@ REPAIR_SECONDS = 10.0
 MOST_FAILED_REPAIRS = 3
 """Repairs in a row after which a seat failed before the instance was ready. Then only a request has it placed again. This limit
 needs no report of the failure, which a busy node can miss."""
+NOTICE_SECONDS = 3.0
+"""A closed channel breaks an instance up to this long before its node counts as lost. A repair that fails meanwhile is no news."""
 REPAIRS_AT_ONCE = 8
 """Maximum parallel repairs of different instances: each may wait 3 s for every silent node, one after the other."""
 
@@ -94,7 +96,8 @@ class Repairs:
         old, node = before.placement, self._this_node
         if instance.epoch != epoch or instance.state != "loading" or old.seats == instance.placement.seats:
             return None
-        is_back = (within_reach(node) & node.staying()).issuperset(old.node_ids)
+        napping = self._planner.node_waits.absences().napping(trio.current_time())
+        is_back = (within_reach(node) & node.staying()).difference(napping).issuperset(old.node_ids)
         return old if is_back and is_faster_to_go_back(instance, old, node.mesh.topology()) else None
 
     async def _go_back(self, repair: Instance, before: Placement) -> None:
@@ -120,6 +123,7 @@ class Repairs:
 
     async def _repair(self, instance: Instance) -> None:
         model_id, waits = instance.placement.model_id, self._planner.node_waits
+        failure: MeshinferError | None = None
         try:
             async with self._limiter, waits.explaining(model_id):
                 if await is_elected(self._this_node, model_id, instance.placement.draft):
@@ -130,9 +134,14 @@ class Repairs:
         except NodeAway as error:
             log.debug("no repair yet: %s", error)  # a warning would stay in `doctor` after the gap
         except MeshinferError as error:
-            log.warning("%s could not be repaired: %s", model_id, error)
+            failure = error
         finally:
             self._repairing.discard(instance.instance_id)
+        if failure:
+            await trio.sleep(NOTICE_SECONDS)
+            is_explained = waits.absences().interrupted(model_id) and isinstance(failure, NoRoom | PeerLost)
+            is_final = not is_explained and self._this_node.instance(instance.instance_id, instance.epoch)
+            log.log(logging.WARNING if is_final else logging.INFO, "%s could not be repaired: %s", model_id, failure)
 
 
 HAND_OVER_SECONDS = 20.0
@@ -181,7 +190,8 @@ class HandOvers:
         try:
             await self._planner.give_away(instance, leaving=self._this_node.node_id)
         except MeshinferError as error:  # for example no memory, no model card, or deleted meanwhile
-            log.warning("could not hand over the layers of %s: %s", instance.placement.model_id, error)
+            level = logging.INFO if isinstance(error, NoRoom) else logging.WARNING  # `interruptions` says what follows
+            log.log(level, "could not hand over the layers of %s: %s", instance.placement.model_id, error)
             return False
         return True
 

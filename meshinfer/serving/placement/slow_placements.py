@@ -187,7 +187,8 @@ class SlowPlacements:
             if not has_speeds(each) and not any(has_device_speeds(each, device) for device in each.devices)
         }
         replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
-        left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
+        unsteady = node.mesh.doubtful().union(self._planner.node_waits.absences().returning(trio.current_time()))
+        left_out = (unsteady | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
         workload = Workload(placement.context_tokens, placement.concurrency, images=placement.vision)
         constraints = Constraints.like(placement)
         among, settling = topology.without(left_out), Settling(placement, leaves_room=True, is_for_speed=True)

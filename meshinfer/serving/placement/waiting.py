@@ -29,13 +29,13 @@ from meshinfer.base.errors import MeshinferError, NoRoom, OutOfMemory, PeerLost,
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
-from meshinfer.planning.failovers import failover_without
+from meshinfer.planning.failovers import disk_repair, failover_without
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Failover
+from meshinfer.planning.plan import Failover, Plan
 from meshinfer.planning.pool_sizes import CONTEXT_STEP, longest_context
 from meshinfer.planning.repair import broken_hops
 from meshinfer.planning.stored_layers import missing_layers
-from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway, repair_delay
+from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model
 from meshinfer.serving.this_node import ThisNode
@@ -141,12 +141,16 @@ class NodeWaits:
     def _expected(self, absent: Iterable[Absence]) -> list[Absence]:
         return [each for each in absent if trio.current_time() < each.since + self._wait_seconds]
 
-    def expected_cards(self, model_id: ModelId) -> list[NodeCard]:
-        """The last cards of the nodes on whose return the model counts, with all their memory free."""
+    def expected(self, model_id: ModelId) -> list[Absence]:
+        """The nodes on whose return the model counts."""
         absences = self.absences()
         served = [each for instance in absences.interrupted(model_id) for each in absences.of(instance)]
         expected = self._expected(absences.absent.values())
-        return [each.card.emptied for each in expected if each in served or not each.card.takes_nothing]
+        return [each for each in expected if each in served or not each.card.takes_nothing]
+
+    def expected_cards(self, model_id: ModelId) -> list[NodeCard]:
+        """Their last cards, with all their memory free."""
+        return [each.card.emptied for each in self.expected(model_id)]
 
     def awaited(self) -> dict[NodeId, list[ModelId]]:
         """By node, the models that wait for it: they neither run nor load without it."""
@@ -161,18 +165,47 @@ class NodeWaits:
     async def check_repair_is_due(self, model_id: ModelId, tokens: int = 1) -> None:
         """Raises NodeAway while a repair with room for `tokens` is predicted to be impossible, or slower than waiting."""
         absences = self.absences()
-        for instance, absent in [(each, absences.of(each)) for each in absences.interrupted(model_id)]:
-            seconds = trio.current_time() - min(each.since for each in absent)
-            if seconds >= self._wait_seconds or (outlook := await self._outlook(instance, absent)) is None:
+        for instance in absences.interrupted(model_id):
+            if (away := await self._next_step(instance, absences.of(instance), tokens)) is None:
                 continue
-            if tokens <= outlook.most_tokens:
-                # The repair needs the other half of the time for which responses wait.
-                if seconds < min(repair_delay(outlook.failover, absent), self._wait_seconds / 2):
-                    raise NodeAway(model_id, absent, trio.current_time(), defers_repair=True)
-            # The pools of pinned models may shrink, which only a planner finds out. But it would also try a silent node,
-            # and that lease would arrive at its return and block it for seconds.
-            elif self._this_node.pinned() <= {model_id} or not self._this_node.is_reached(instance.placement):
-                raise NodeAway(model_id, absent, trio.current_time())
+            if away.next_step == "repair":
+                is_held_back = away.defers_repair
+            else:
+                # The pools of pinned models may shrink, which only a planner finds out. But it would also try a silent
+                # node, and that lease would arrive at its return and block it for seconds.
+                is_planner_needless = self._this_node.pinned() <= {model_id}
+                is_held_back = is_planner_needless or not self._this_node.is_reached(instance.placement)
+            if is_held_back:
+                raise away
+
+    async def outlook(self, model_id: ModelId, tokens: int) -> NodeAway | None:
+        """What `check_repair_is_due` decides by, also once the repair is due. None if the model is not interrupted."""
+        absences = self.absences()
+        for instance in absences.interrupted(model_id):
+            absent = absences.of(instance)
+            return await self._next_step(instance, absent, tokens) or NodeAway(model_id, absent, trio.current_time())
+        return None
+
+    async def _next_step(self, instance: Instance, absent: Sequence[Absence], tokens: int) -> NodeAway | None:
+        """Whether and when the instance is repaired in memory. None if that is unknown, or if the wait is over."""
+        if not absent:  # back during the prediction for another instance
+            return None
+        model_id, since = instance.placement.model_id, min(each.since for each in absent)
+        if trio.current_time() >= since + self._wait_seconds or not (outlook := await self._outlook(instance, absent)):
+            return None
+        now, failover = trio.current_time(), outlook.failover
+        if tokens > outlook.most_tokens:
+            return NodeAway(model_id, absent, now)
+        due_at = since + self._absences.delay(failover, absent)
+        return NodeAway(
+            model_id,
+            absent,
+            now,
+            defers_repair=now < due_at,
+            next_step="repair",
+            due_at=due_at,
+            pause_seconds=failover.pause_seconds or 0.0,
+        )
 
     async def _outlook(self, instance: Instance, absent: Sequence[Absence]) -> _Outlook | None:
         """What a repair would cost; None if that is unknown. All waiting requests share it until the mesh changes."""
@@ -187,14 +220,16 @@ class NodeWaits:
             if card is None or card.digest != placement.model_digest or placement.node_ids - before.by_id.keys():
                 return None
             placed = placed_model(node, card, placement, instance.instance_id)
-            predict = partial(failover_without, placed, before, lost, node.settings.prefill_chunk_tokens)
+            chunk_tokens = node.settings.prefill_chunk_tokens
+            predict = partial(failover_without, placed, before, lost, chunk_tokens, are_lost=True)
             failover: Failover = await node.in_thread(predict)
             most_tokens = -1 if failover.pause_seconds is None else math.inf
             if failover.shrinks_cache:
                 most_tokens = max(CONTEXT_STEP, await self._longest_context(card, ()))
-                search = placed.disk_repair(before, lost, node.settings.prefill_chunk_tokens)
-                if not await node.in_thread(partial(search.why_not, CONTEXT_STEP)):
-                    # The long conversation, whose prefill makes up the pause, goes on from a disk.
+                tokens = max(1, failover.tokens)
+                on_disk = await node.in_thread(partial(disk_repair, placed, before, lost, tokens, chunk_tokens))
+                if isinstance(on_disk, Plan) or tokens > most_tokens:
+                    # The long conversation, whose prefill makes up the pause, does not use this repair.
                     failover = replace(failover, pause_seconds=0.0)
             outlook = self._outlooks[instance.instance_id] = _Outlook(key, failover, most_tokens)
             return outlook
@@ -265,7 +300,7 @@ class NodeWaits:
         absences = self.absences()
         if interrupted := absences.interrupted(model_id):
             return max(map(absences.of, interrupted), key=lambda absent: max(each.since for each in absent))
-        if not (lost := [each for each in absences.absent.values() if not each.card.takes_nothing]):
+        if not (lost := self._lost()):
             return []
         card = await self.card(model_id)
         if card is None or missing_layers(self._present(), card):
@@ -274,6 +309,13 @@ class NodeWaits:
             if await self._longest_context(card, latest := lost[len(lost) - count :]) >= max(1, tokens):
                 return latest
         return []
+
+    async def context_with_lost(self, card: ModelCard) -> int:
+        """The longest conversation for which `needed` names lost nodes that did not serve the model. 0 without any."""
+        return await self._longest_context(card, lost[-MOST_AWAITED:]) if (lost := self._lost()) else 0
+
+    def _lost(self) -> list[Absence]:
+        return [each for each in self._absences.absent.values() if not each.card.takes_nothing]
 
     async def _longest_context(self, card: ModelCard, returned: Iterable[Absence]) -> int:
         """In all memory of the present nodes and of the `returned` ones."""

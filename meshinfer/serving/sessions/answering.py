@@ -38,6 +38,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.this_node import ThisNode, Watch
 from meshinfer.topology.cache_rules import ALL_MODELS
+from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 
@@ -85,6 +86,8 @@ class Answering:
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
         self._waits_for = self._logged = ""
+        self._interruption: Interruption | None = None
+        """Why the last attempt has to wait for a node."""
         self._routed = RoutedRequest(self.request, 1)
         self._cache_rules = self.this_node.own_card().cache_rules
         self._prefill = self.sharing and SharedPrefill(self.sharing, self.request, self._stores_cache)
@@ -141,9 +144,19 @@ class Answering:
             FreePlaceElsewhere: the request has waited here, and need not wait at another instance.
         """
         self.attempts.log.continue_on(instance.placement)
+        self._report_repair(instance)
         outcome = await self._prepare_cache(instance)
         self.attempts.log.instance = instance  # only now: blocks come from the previous one
         return outcome or await self._stream(instance)
+
+    def _report_repair(self, instance: Instance) -> None:
+        """Name the lost nodes after a repair that was too fast for a wait."""
+        before = self.attempts.log.instance
+        if before and self._interruption is None and not instance.placement.stands_in_for:
+            absent = self.planner.node_waits.absences().of(before)
+            if absent and {each.card.node_id for each in absent}.isdisjoint(instance.placement.node_ids):
+                report = self.planner.interruptions.repaired(instance, absent)
+                self.events.send_nowait(Waiting("repairing", 0.0, interruption=report))
 
     async def _finish(self, outcome: AttemptOutcome, instance: Instance) -> None:
         reason = "stop" if outcome is AttemptOutcome.STOP else "length"
@@ -414,6 +427,10 @@ class Answering:
     ) -> Pause | None:
         """Record a failed attempt. Returns and raises as `Attempts.failed` does."""
         self._routed.node_ids = ()  # no request may wait for this one's prefix now
+        self._interruption = None
+        if isinstance(error, NodeAway):
+            error = await self.planner.naming_length(error, self.request.model_id, self.attempts.least_tokens)
+            self._interruption = self.planner.interruptions.held_back(self.request.model_id, error)
         if isinstance(error, MemoryInUse | NodeAway):  # both waits have limits of their own
             wait_for(error.models if isinstance(error, MemoryInUse) else ())
             self.progressed()
@@ -438,7 +455,7 @@ class Answering:
 
     async def _pause(self, pause: Pause, instance: Instance | None, watch: Watch) -> None:
         if pause.phase != "repairing" or instance is None:
-            self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for))
+            self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for, interruption=self._interruption))
         elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
             self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
         await trio.sleep(pause.seconds)

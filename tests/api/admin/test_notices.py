@@ -50,7 +50,7 @@ def test_short_silence_is_no_news(tell):
     assert tell(card("anna"), card("ben"), now=2) == []
     assert tell(card("anna"), now=3) == []
     (lost,) = tell(card("anna"), now=3 + LOST_SECONDS)
-    assert lost.startswith("ben no longer responds.")
+    assert lost.startswith("ben was lost.")
     assert tell(card("anna"), card("ben"), now=20) == ["ben is back."]
 
 
@@ -78,6 +78,12 @@ def test_problem_names_the_node(tell, error: str):
     assert failed == "tiny stopped: lost contact with ben. It is loaded again for running responses and new requests."
 
 
+def test_a_cut_seat_does_not_count_as_a_stop(tell):
+    tell(card("anna", "ready"), card("ben", "ready"))
+
+    assert tell(card("anna", "ready"), card("ben", "cut", error="lost contact with seat 0")) == []
+
+
 def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):
     tell(card("anna", "ready"), card("ben", "ready"))
 
@@ -85,7 +91,7 @@ def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):
     assert tell(card("anna", "ready"), card("ben", "ready"), now=2) == []
     assert tell(card("anna"), now=3) == []
     lost, stopped = tell(card("anna"), now=3 + LOST_SECONDS)
-    assert lost.startswith("ben no longer responds")
+    assert lost.startswith("ben was lost")
     assert stopped == "tiny stopped, because ben is gone. Running or new requests load it again."
 
 

@@ -45,7 +45,7 @@ def test_a_loss_is_said_to_mean_the_disk_or_a_wait(
         "seats": [],
         "tokens_per_second": 6,
     }
-    failover |= {"from_disk": {"wait_seconds": 30, "longest_tokens": 90_000}}
+    failover |= {"wait_seconds": 30, "from_disk": {"wait_seconds": 30, "longest_tokens": 90_000}}
     dense = {"model_id": "fake/large", "explanation": "it needs 9 GiB", "not_from_disk": "it is a dense model"}
     lost = {NODE_IDS[1]: {"models": [], "layers": {}, "instances": [dense]}}
     losses = {"losses": lost, "lost_layers": {}, "failovers": [failover]}

@@ -10,6 +10,8 @@ import trio
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import NoRoom, PeerLost
+from meshinfer.base.ids import NodeId
+from meshinfer.wire.interruptions import AbsentNode, Interruption
 from meshinfer_testing.backend import Script
 from meshinfer_testing.text import tiny_tokenizer
 
@@ -75,10 +77,10 @@ def test_a_person_sees_the_loading_and_that_an_answer_goes_on_after_a_loss(
         expect(answer.get_by_text("Loading the model")).to_be_visible()
         expect(answer.get_by_role("progressbar")).to_have_attribute("value", "0.5")
         node.run(load.set)
-        expect(answer.get_by_text("A node left. The response will resume shortly.")).to_be_visible()
+        expect(answer.get_by_text("A part of the model stopped. The response will resume shortly.")).to_be_visible()
         node.run(pace.set)
         expect(answer.get_by_text("one two")).to_be_visible()
-        expect(answer.get_by_text("A node left during this response. It resumed after")).to_be_visible()
+        expect(answer.get_by_text("A part of the model stopped during this response. It resumed after")).to_be_visible()
 
 
 def test_a_response_names_the_laptop_that_it_waits_for(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -90,6 +92,21 @@ def test_a_response_names_the_laptop_that_it_waits_for(start_node: Callable[...,
         expect(answer).to_contain_text("will resume by itself. Waiting for ben's <b>")
         page.get_by_role("button", name="Stop").click()
         expect(answer.get_by_text("Stopped.")).to_be_visible()
+
+
+def test_every_panel_reports_a_loss_in_the_agents_words(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node(api_heartbeat_seconds=0.05)
+    node.backend.script = Script(answer="one two", pace=node.run(trio.Event), pause="repairing", waits_for="ben")
+    with open_page(node) as page:
+        _ask(page, "hello")
+        expect(page.get_by_role("article").last).to_contain_text("Waiting for ben")
+        ben = AbsentNode(NodeId("ben"), "ben", "lost", "09:30:00")
+        node.backend.interrupted = [Interruption(node.backend.requests[0].model_id, (ben,), "switch", 25.0)]
+        story = node.backend.interrupted[0].text
+        expect(page.get_by_role("article").last).to_contain_text(story)
+        expect(page.get_by_label("Model", exact=True)).to_contain_text("waiting for ben")
+        page.get_by_role("link", name="Mesh", exact=True).click()
+        expect(page.get_by_text(story).first).to_be_visible()
 
 
 def test_a_pause_for_memory_blames_no_node(start_node: Callable[..., Any], open_page: Callable[..., Any]):

@@ -1,0 +1,190 @@
+"""Reports what the loss of a node means for each model. Streams, commands, the log and the page all show this report.
+
+    next step   when                                                     time
+    ──────────  ───────────────────────────────────────────────────────  ──────────────────────────────
+    wait        the model, or one conversation, needs the absent nodes   until responses stop waiting
+    repair      other nodes will load its layers                         until responses continue
+    switch      it will go on with experts on a disk                     the same
+    on_disk     it does so
+    return      the nodes are back, and have to stay                     until it moves back
+
+The step and its time come from the checks that hold requests back (`waiting`, `disk_failover`), so a report cannot differ from
+what happens.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+import trio
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.planning.failovers import conversation_tokens
+from meshinfer.planning.pool_sizes import context_limit
+from meshinfer.serving.absences import LOST_SECONDS, Absence, NodeAway
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.disk_failover import DiskFailovers
+from meshinfer.serving.placement.pool_growth import PoolGrowth
+from meshinfer.serving.placement.waiting import NodeWaits
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.graph import Topology
+from meshinfer.wire.interruptions import AbsentNode, Interruption
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5
+"""A node that falls silent does not change the view."""
+PREDICT_SECONDS = 10.0
+"""Interval between predictions while the same nodes are away. Each searches for a repair, in a thread."""
+
+
+class Interruptions:
+    """This node's reports; `run` keeps them current, and logs them."""
+
+    def __init__(self, this_node: ThisNode, waits: NodeWaits, disks: DiskFailovers, growth: PoolGrowth) -> None:
+        self._node, self._waits, self._disks, self._growth = this_node, waits, disks, growth
+        self._outlooks: dict[ModelId, NodeAway] = {}
+        """For each interrupted model, what a request has been told, or would be."""
+        self._predicted: dict[ModelId, tuple[object, float]] = {}
+        """From what state of the mesh each model was last predicted, and when."""
+        self._disk_tokens: dict[ModelId, int] = {}
+        """The usable context without the absent nodes; 0 if it is the model's own limit."""
+        self._logged: set[tuple[object, ...]] = set()
+
+    def all(self) -> list[Interruption]:
+        """One for each model that waits for a node, or runs from a disk."""
+        return [report for model_id in sorted(self._models()) if (report := self.of(model_id))]
+
+    def of(self, model_id: ModelId) -> Interruption | None:
+        """None if the model is not affected, or if its next step is not known yet."""
+        absences, now = self._waits.absences(), trio.current_time()
+        usable = [each for each in self._node.instances_of(model_id) if self._node.is_usable(each)]
+        if on_disk := next((each for each in usable if each.placement.stands_in_for), None):
+            return self._from_disk(on_disk)
+        absent = [each for instance in absences.interrupted(model_id) for each in absences.of(instance)]
+        staying = [each for each in usable if not absences.of(each)]
+        if not absent or any(each.state == "ready" for each in staying):
+            return None
+        if staying:
+            return self.repaired(staying[0], absent)
+        if usable:  # a node that leaves or pauses still serves
+            return None
+        outlook = self._outlooks.get(model_id)
+        if outlook is None or not set(_ids(absent)).issuperset(_ids(outlook.absent)):
+            return None
+        if outlook.next_step == "wait" and now >= self._end_of_wait(absent):
+            return None
+        return self._report(model_id, outlook, absent)
+
+    def held_back(self, model_id: ModelId, error: NodeAway) -> Interruption:
+        """The report for a request that got `error`. It holds for the model too, unless the request's length is the cause."""
+        if not error.lengths:
+            self._outlooks[model_id] = error
+        return self._report(model_id, error, error.absent)
+
+    def repaired(self, instance: Instance, absent: Iterable[Absence]) -> Interruption:
+        """The report for an instance that has taken the place of one on the `absent` nodes."""
+        placement = instance.placement
+        return Interruption(
+            placement.model_id,
+            self._described(absent),
+            "switch" if placement.stands_in_for else "repair",
+            seconds=0.0 if instance.state == "ready" else instance.seconds_left or None,
+            taken_by=tuple(dict.fromkeys(map(self._node.called, placement.node_ids))),
+        )
+
+    def _report(self, model_id: ModelId, error: NodeAway, absent: Sequence[Absence]) -> Interruption:
+        now, report = trio.current_time(), Interruption(model_id, self._described(absent), error.next_step)
+        if error.next_step == "wait":
+            tokens, context_tokens = error.lengths or (0, 0)
+            seconds = max(0.0, self._end_of_wait(absent) - now)
+            return replace(report, seconds=seconds, context_tokens=context_tokens, conversation_tokens=tokens)
+        seconds = max(0.0, error.due_at - now) + error.pause_seconds
+        return replace(report, seconds=seconds, needs_request=error.next_step == "switch" and now > error.due_at + 1)
+
+    def _end_of_wait(self, absent: Iterable[Absence]) -> float:
+        return max(each.since for each in absent) + self._node.settings.node_wait_seconds
+
+    def _from_disk(self, instance: Instance) -> Interruption:
+        absences, placement = self._waits.absences(), instance.placement
+        assert placement.stands_in_for is not None
+        missed = [node for node in placement.stands_in_for.node_ids if node not in placement.node_ids]
+        # After a repair in memory, the earlier placement no longer names the lost node.
+        missed = list(dict.fromkeys(missed)) or [*absences.absent, *absences.returning(trio.current_time())]
+        absent = [absences.absent[node] for node in missed if node in absences.absent]
+        if instance.state != "ready":
+            return self.repaired(instance, absent)
+        live = self._node.mesh.topology().by_id
+        if absent or not missed or not live.keys() >= {*missed}:
+            tokens = self._disk_tokens.get(placement.model_id, 0)
+            return Interruption(placement.model_id, self._described(absent), "on_disk", context_tokens=tokens)
+        back = tuple(AbsentNode(node, live[node].name, "back") for node in missed)
+        return Interruption(placement.model_id, back, "return", self._disks.seconds_until_return(instance, missed))
+
+    def _described(self, absent: Iterable[Absence]) -> tuple[AbsentNode, ...]:
+        live, found = self._node.mesh.topology().by_id, dict[NodeId, AbsentNode]()
+        for each in absent:
+            card = each.card
+            is_paused = card.paused and card.node_id in live
+            state = "paused" if is_paused else "left" if card.takes_nothing and not card.paused else "lost"
+            found[card.node_id] = AbsentNode(card.node_id, card.name, state, each.time_of_day)
+        return tuple(found.values())
+
+    def _models(self) -> set[ModelId]:
+        on_disk = (each for each in self._node.instances() if each.placement.stands_in_for)
+        return {each.placement.model_id for each in (*self._waits.absences().interrupted(), *on_disk)}
+
+    async def run(self) -> None:
+        """Predict and log until cancelled."""
+        watch = self._node.mesh.changes()
+        while True:
+            models = self._models()
+            for known in (self._outlooks, self._predicted, self._disk_tokens):
+                for model_id in known.keys() - models:
+                    del known[model_id]
+            for model_id in sorted(models):
+                await self._predict(model_id)
+            self._log(models)
+            # Without a loss, a change of the view follows a silence within 2 s.
+            with trio.move_on_after(POLL_SECONDS if models else float("inf")):
+                await watch.changed()
+
+    async def _predict(self, model_id: ModelId) -> None:
+        absences, now, topology = self._waits.absences(), trio.current_time(), self._node.mesh.topology()
+        away = [(node, each.has_ended, node in topology.by_id) for node, each in absences.absent.items()]
+        state = away, topology.by_id.keys(), [(each.epoch, each.state) for each in self._node.instances_of(model_id)]
+        known, at = self._predicted.get(model_id, (None, now))
+        if state == known and now < at + PREDICT_SECONDS:
+            return
+        self._predicted[model_id] = state, now
+        context_tokens = 0
+        if card := await self._waits.card(model_id):  # otherwise only absent nodes have the model
+            context_tokens = await self._growth.present_context(model_id, card)
+            self._disk_tokens[model_id] = context_tokens if context_tokens < context_limit(card) else 0
+        if not (interrupted := absences.interrupted(model_id)):
+            return
+        absent = absences.of(interrupted[0])
+        before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
+        tokens = conversation_tokens(interrupted[0].placement, before)
+        if tokens > context_tokens:  # that conversation gets a report of its own
+            tokens = 1
+        outlook = await self._disks.outlook(model_id, tokens) or await self._waits.outlook(model_id, tokens)
+        if outlook:
+            self._outlooks[model_id] = outlook
+
+    def _log(self, models: set[ModelId]) -> None:
+        """Log each step once. A closed Mac would repeat two of them at each wake."""
+        absent, now = self._waits.absences().absent, trio.current_time()
+        self._logged = {key for key in self._logged if key[0] in models}
+        for report in () if self._node.mesh.is_resuming() or self._node.is_leaving else self.all():
+            lost = [absent[each.node_id] for each in report.nodes if each.state == "lost"]
+            is_certain = report.next_step == "on_disk" or all(now >= each.since + LOST_SECONDS for each in lost)
+            if is_certain and report.key not in self._logged:
+                self._logged.add(report.key)
+                log.info("%s", report.text)
+
+
+def _ids(absent: Iterable[Absence]) -> list[NodeId]:
+    return [each.card.node_id for each in absent]

@@ -1,0 +1,100 @@
+"""What the loss of nodes means for a model, as fields and as the one text that users read everywhere. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.units import format_list, format_wait
+
+FailoverStep = Literal["wait", "repair", "switch", "on_disk", "return"]
+"""See `serving.placement.interruptions`."""
+
+_STATES = {"lost": "was lost at {}", "left": "left at {}", "paused": "is paused", "back": "is back"}
+
+
+@dataclass(frozen=True, slots=True)
+class AbsentNode:
+    """A node on which the model ran."""
+
+    node_id: NodeId
+    name: str
+    state: Literal["lost", "left", "paused", "back"]
+    time_of_day: str = ""
+    """When its absence began, on the reporting node's clock."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """Which nodes a model lacks, what happens next, and about when."""
+
+    model_id: ModelId
+    nodes: tuple[AbsentNode, ...]
+    """Empty if the node is no longer remembered."""
+    next_step: FailoverStep
+    seconds: float | None = None
+    """From now until that step is complete. None: unknown."""
+    needs_request: bool = False
+    """The switch is due, and the next request starts it."""
+    taken_by: tuple[str, ...] = ()
+    """The names of the nodes that load or run the model instead."""
+    context_tokens: int = 0
+    """The usable context without the nodes. 0: the model's own limit, or not relevant."""
+    conversation_tokens: int = 0
+    """Set if only this conversation waits, because it exceeds that context."""
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        """The same while only times change."""
+        return self.model_id, self.next_step, self.conversation_tokens > 0, *((it.name, it.state) for it in self.nodes)
+
+    @property
+    def text(self) -> str:
+        causes = [f"{each.name} {_STATES[each.state].format(each.time_of_day)}" for each in self.nodes]
+        return f"{format_list(causes)}. {self._outlook}." if causes else f"{self._outlook}."
+
+    def to_json(self) -> dict[str, Any]:
+        return {**asdict(self), "seconds": self.seconds and round(self.seconds), "text": self.text}
+
+    @property
+    def _outlook(self) -> str:
+        model, seconds = self.model_id, format_wait(self.seconds or 0.0)
+        when = f" in about {seconds}" if self.seconds else ""
+        match self.next_step:
+            case "wait" if self.conversation_tokens:
+                return (
+                    f"The context of {model} is now {self.context_tokens:,} tokens, so this conversation of "
+                    f"{self.conversation_tokens:,} waits until {self._end}"
+                )
+            case "wait":
+                remedy = f". Run `meshinfer resume` on {self._names}" if self._are_paused else ""
+                return f"{model} is waiting for {self._names}. Running responses wait for up to {seconds}{remedy}"
+            case "repair":
+                return f"{model} continues on {format_list(self.taken_by) or 'the remaining laptops'}{when}"
+            case "switch" if self.needs_request:
+                return f"{model} continues from disk with the next request, after about {seconds}"
+            case "switch":
+                return f"{model} continues from disk{when}"
+            case "on_disk":
+                context = f" and with a context of {self.context_tokens:,} tokens" if self.context_tokens else ""
+                return f"{model} runs from disk, more slowly{context}, until {self._end}"
+            case "return":
+                return f"{model} returns from disk to memory{when or ' shortly, if the laptops have room for it'}"
+
+    @property
+    def _end(self) -> str:
+        """What ends the interruption."""
+        if not self.nodes:
+            return "the laptops have the memory for it"
+        if self._are_paused:
+            return f"you run `meshinfer resume` on {self._names}"
+        return f"{self._names} {'are' if self.nodes[1:] else 'is'} back"
+
+    @property
+    def _names(self) -> str:
+        return format_list(each.name for each in self.nodes)
+
+    @property
+    def _are_paused(self) -> bool:
+        return all(each.state == "paused" for each in self.nodes)
