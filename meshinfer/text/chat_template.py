@@ -139,7 +139,7 @@ class ChatTemplate:
         try:
             self._template = environment.from_string(
                 _EarlyBreaks()
-                .visit(_OwnLists().visit(environment.parse(_with_preserve_thinking(source))))
+                .visit(_OwnLists().visit(environment.parse(_with_calls_as_sampled(_with_preserve_thinking(source)))))
                 .set_environment(environment)
             )
         except jinja2.TemplateSyntaxError as error:
@@ -425,6 +425,23 @@ def _with_preserve_thinking(source: str) -> str:
     if "preserve" in source:
         return source
     return source.replace(after_question, f"(preserve_thinking is true or {after_question})")
+
+
+_RECIPIENT_FIRST = re.compile(
+    r"""assistant to=" }}\s*{{- "functions\." \+ tool_call\.name \+ "<\|channel\|>commentary " }}"""
+)
+
+
+def _with_calls_as_sampled(source: str) -> str:
+    """Let gpt-oss's template write calls as the model does: the channel before the recipient, and JSON without spaces.
+
+    Otherwise each call misses the prefix cache, and its sliding windows go back to before the reasoning.
+    """
+    header = 'assistant<|channel|>commentary to=functions." + tool_call.name + " <|constrain|>" }}'
+    patched, count = _RECIPIENT_FIRST.subn(header, source)
+    if not count or "You are ChatGPT" not in source:  # other families have copied the template
+        return source
+    return patched.replace("tool_call.arguments|tojson", 'tool_call.arguments|tojson(separators=(",", ":"))')
 
 
 def _strftime_now(clock: Callable[[], datetime], form: str) -> str:

@@ -143,7 +143,7 @@ _HARMONY = r"""
     {%- endif -%}
     {%- for call in message.tool_calls | default([]) -%}
       <|start|>assistant<|channel|>commentary to=functions.{{ call.function.name }} <|constrain|>json<|message|>
-      {{- call.function.arguments | tojson }}<|call|>
+      {{- call.function.arguments | tojson(separators=(',', ':')) }}<|call|>
     {%- endfor -%}
   {%- else -%}
     <|start|>{{ 'user' if message.role == 'user' else 'developer' }}<|message|>{{ message.content }}<|end|>
