@@ -73,6 +73,7 @@ def first_card(
         reads_images=True,
         runs_embedders=True,
         salts_cache=True,
+        yields_prefills=True,
         runs_hybrid_gguf=True,
         translates_gguf=True,
         fails_over_to_disk=settings.failover_to_disk,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -38,6 +39,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.serving.sessions.idle_prefill import IdlePrefill
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
@@ -132,6 +134,7 @@ class FakeBackend:
         """The sessions that have not ended."""
         self.requests: list[GenerateRequest] = []
         """All requests in the order of their arrival."""
+        self.idle_prefills = deque[IdlePrefill](maxlen=1)
         self.unready = ""
         """Why the backend is not ready; empty if it is."""
         self.missing: list[MemberEntry] = []
@@ -389,6 +392,13 @@ class FakeBackend:
             del self.running[request.session_id]
             if not self.running:
                 self._idle.set()
+
+    def prefill_when_idle(self, prefill: IdlePrefill) -> None:
+        self.idle_prefills.append(prefill)
+
+    def drop_idle_prefills(self, model_id: ModelId) -> None:
+        del model_id
+        self.idle_prefills.clear()
 
     async def cancel(self, session_id: SessionId) -> bool:
         await trio.lowlevel.checkpoint()

@@ -18,6 +18,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.serving.sessions.idle_prefill import IdlePrefill
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
@@ -273,6 +274,14 @@ class Backend(Protocol):
         Entering the context raises NoRoom if this node's queue is full, and NodeLeaving if the node is leaving. Exiting
         it cancels the session on all stages.
         """
+        ...
+
+    def prefill_when_idle(self, prefill: IdlePrefill) -> None:
+        """Prefill the turn after a response in the background, as far as no request needs its nodes."""
+        ...
+
+    def drop_idle_prefills(self, model_id: ModelId) -> None:
+        """End this node's idle prefills of a model."""
         ...
 
     async def image_layouts(

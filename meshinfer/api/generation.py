@@ -34,6 +34,7 @@ from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParam
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_defaults import stored_settings, with_defaults
+from meshinfer.api.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.structured_output import OutputCheck
 from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budget
@@ -87,6 +88,7 @@ class PreparedSessions:
     """The text with which each completion begins."""
     stops: tuple[str, ...]
     thinking_budget: ThinkingBudget | None = None
+    next_turn: NextTurn | None = None
 
 
 class Generation:
@@ -273,8 +275,7 @@ class Generation:
         salt = self.client_key_id if self.stores_cache else None
         dated = await self._with_date(ask, sent) if model.prints_date and ask.messages else ask
 
-        def prompts_with(tools: Tools | None) -> tuple[Prompt, ...]:
-            asked = replace(dated, tools=tools)
+        def prompts_of(asked: GenerationInput) -> tuple[Prompt, ...]:
             return tokenised_prompts(asked, model, card.vocab_size, seed, most_tokens, budget, images, salt)
 
         def tokenise() -> tuple[Tools | None, tuple[Prompt, ...]]:
@@ -282,10 +283,10 @@ class Generation:
             if tools := self.recent_prompts.withdrawn_tools(replace(ask, messages=sent), self.client_key_id):
                 # The client has not counted them, so they must leave room for the response.
                 with suppress(PromptTooLong):
-                    (prompt,) = prompts_with(tools)
+                    (prompt,) = prompts_of(replace(dated, tools=tools))
                     if not prompt.dropped_messages and len(prompt.token_ids) <= room:
                         return tools, (prompt,)
-            return ask.tools, prompts_with(ask.tools)
+            return ask.tools, prompts_of(dated)
 
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
@@ -357,12 +358,15 @@ class Generation:
             if len(requests) % _REQUESTS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
         echoes = tuple(prompt.echo for prompt in prompt_by_completion)
-        return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model))
+        goes_on = has_next_turn(ask) and ask.tools is dated.tools  # withdrawn tools mean a summary
+        turn = NextTurn(dated, model, prompts_of, card.needs_snapshots) if goes_on else None
+        return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model), turn)
 
     def _too_long(self, tokens: int, usable: int, card: ModelCard, *, about: bool = False) -> ContextExceeded:
         ask = self.ask
         reports = (each for each in self._backend.interruptions() if each.model_id == ask.model_id)
-        away = format_list(node.name for each in reports for node in each.nodes if node.state != "back")
+        names = [node.name for each in reports for node in each.nodes if node.state != "back"]
+        away = format_list(names or (each.name for each in self._backend.members() if card.model_id in each.model_ids))
         what = (
             f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}"
         )
@@ -478,6 +482,8 @@ class Generation:
                         await report.send(TextPiece(index, TextDelta(echo)))
                         echo = ""
                     delta, has_broken_call = until_broken_call(delta)
+                    if prepared.next_turn:
+                        prepared.next_turn.push(event, delta)
                     if delta:
                         await check.push(delta)
                         await report.send(TextPiece(index, delta))
@@ -491,6 +497,8 @@ class Generation:
             ended_at = trio.current_time()
             times = loaded_at, first_token_at or ended_at, ended_at
             timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids), drafts, helpers)
+            if prepared.next_turn and (prefill := prepared.next_turn.prefill(request, reason, node_ids)):
+                self._backend.prefill_when_idle(prefill)
             await report.send(Ended(index, reason, answer.stop, timing))
 
     def _warn_of_disk(self) -> None:

@@ -29,6 +29,7 @@ from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.placement.losses import losses_now, with_losses
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.serving.sessions.idle_prefill import IdlePrefill
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
@@ -251,6 +252,12 @@ class ServingBackend:
 
     def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         return self._serving.sessions.generate(request)
+
+    def prefill_when_idle(self, prefill: IdlePrefill) -> None:
+        self._serving.sessions.idle_prefills.add(prefill)
+
+    def drop_idle_prefills(self, model_id: ModelId) -> None:
+        self._serving.sessions.idle_prefills.drop(model_id)
 
     async def image_layouts(
         self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]

@@ -3,7 +3,8 @@
     waiting ──cache hit, or reopened──► resuming ──► prefilling ──► decoding
        └────────────────otherwise───────────────────────┘
 
-A preempted session waits again. A session ends in any phase when it is cancelled or its origin is lost.
+A preempted session waits again. A session ends in any phase when it is cancelled or its origin is lost. One that `yields`
+ends when another one arrives.
 
 **Order.** Sessions are admitted first come, first served. After a repair they all reconnect at once, in any order, so
 sessions that already produced tokens go first: their clients have read part of the answer. If no slot is free, such a
@@ -45,6 +46,7 @@ LONG_PROMPT_TOKENS = 512
 one traversal of the pipeline: less than 1 % of their prefill."""
 _COMMON_TOKENS = 256
 """The shortest common prefix that is worth waiting for. Its last block and snapshot are stored this many tokens later."""
+_YIELDED = "queue_full", "another session goes first"
 
 
 class SessionAdmission:
@@ -98,6 +100,14 @@ class SessionAdmission:
         if refusal := self.waiting.refusal(record, self.running.values()):
             send_record(channel, SessionFailed(record.session_id, *refusal))
             return
+        others = (*self.waiting, *self.running.values())
+        if record.yields and others:
+            send_record(channel, SessionFailed(record.session_id, *_YIELDED))
+            return
+        for other in others:
+            if other.record.yields:
+                send_record(other.channel, SessionFailed(other.record.session_id, *_YIELDED))
+        self.end_where(lambda one: one.record.yields)
         self._numbers += 1
         has_begun = record.emitted > 0 or (record.resumed and self._is_kept(record))
         age = 0 if has_begun else 1, self._numbers

@@ -270,9 +270,8 @@ class Scheduler:
             session.snapshots, start, self.images.most_tokens(number, positions, computes=computes)
         )
         session.new_tokens = max(session.new_tokens, len(session.record.token_ids) - start)
-        wanted = self._chunks.tokens(
-            start, left, is_shared=self._batches.decoding > 0, prompt_tokens=session.new_tokens
-        )
+        is_shared = self._batches.decoding > 0 or session.record.yields  # a request would wait for this chunk
+        wanted = self._chunks.tokens(start, left, is_shared=is_shared, prompt_tokens=session.new_tokens)
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:

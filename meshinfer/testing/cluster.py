@@ -203,6 +203,7 @@ class Cluster:
             tensor_groups=True,
             stores_cache=True,
             salts_cache=True,
+            yields_prefills=True,
             runs_hybrid_gguf=True,
             translates_gguf=True,
             fails_over_to_disk=self._settings.get("failover_to_disk", True),

@@ -389,6 +389,8 @@ class NodeCard:
     """Its setting `failover_to_disk`. None: an earlier release, which knows no `Offload.expert_slots`."""
     compute_capability: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
     """Of the NVIDIA GPU on which MLX computes. 0: it has none, or that is not known, as for earlier releases."""
+    yields_prefills: bool = field(default=False, kw_only=True)
+    """Its first stages know `OpenSession.yields`. Earlier releases would let such a session delay others."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

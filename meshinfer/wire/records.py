@@ -142,6 +142,8 @@ class OpenSession:
     images: PromptImages = ()
     """Those whose image ids are in `token_ids`."""
     cache_salt: CacheSalt = ""
+    yields: bool = False
+    """It runs only alone, and otherwise fails with `queue_full` (`serving.sessions.idle_prefill`)."""
 
 
 @dataclass(frozen=True, slots=True)

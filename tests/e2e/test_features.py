@@ -246,6 +246,23 @@ def test_a_summary_without_calls_is_cached_and_a_miss_is_explained(mesh: LocalMe
     assert warning.endswith("tools changed")
 
 
+def test_the_next_turn_is_prefilled_during_a_pause(mesh: LocalMesh, tmp_path: Path) -> None:
+    # As in gpt-oss's template, a new question changes the turn before it.
+    turns = "{% for each in messages %}{{ each.content }}{{ '?' if loop.last else '.' * 200 }}{% endfor %}"
+    template = "{{ strftime_now('%X.%f') }}" + turns
+    model = add(mesh, language_model(tmp_path / "rewriting", "qwen3_5", chat_template=template))
+    split(mesh, model, concurrency="2")
+    first = chat(mesh, model, question(40))
+
+    def is_prefilled() -> bool:
+        runners = (each for name in LAYERS for each in mesh.runners(name))
+        return sum(each["tokens"] for each in runners) > first["usage"]["completion_tokens"]
+
+    wait_until(is_prefilled, PLACE_SECONDS, "the prefill has sampled its one token")
+    usage = chat(mesh, model, question(40), first["choices"][0]["message"], question(20))["usage"]
+    assert usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"] == len("?") + 20
+
+
 def test_a_split_model_sees_an_image_in_three_protocols(mesh: LocalMesh, tmp_path: Path) -> None:
     pytest.importorskip("mlx_vlm")
     model = add(mesh, write_model(tmp_path / "seeing", "qwen3_5"))

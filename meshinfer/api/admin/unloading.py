@@ -27,6 +27,7 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
         reports = (report for found in _instances(backend, model_id) for report in found.reports)
         return max((report.sessions for report in reports if report), default=0)
 
+    backend.drop_idle_prefills(model_id)
     with trio.move_on_after(IDLE_SECONDS):
         await wait_until(lambda: not sessions(), _POLL_SECONDS)
     if running := sessions():

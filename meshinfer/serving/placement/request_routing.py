@@ -119,6 +119,10 @@ class RequestRouting:
             if request.shares_caches and request.guesses and routed.cached_tokens is not None:  # not for measurements
                 self._record(routed, routed.cached_tokens)
 
+    def session_ended(self, placement: Placement) -> None:
+        """A session that was no request has ended. Cards that still count it must not cause an extra instance."""
+        self._ended.append((trio.current_time(), placement.model_id, placement.node_ids))
+
     def _record(self, routed: RoutedRequest, cached_tokens: int) -> None:
         prompt_tokens = len(routed.request.prompt_ids)
         sizes = prompt_tokens - cached_tokens, routed.emitted, cached_tokens

@@ -28,6 +28,7 @@ from meshinfer.serving.prefill.stages import PrefillCalls
 from meshinfer.serving.reachability import naming_missing_paths
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.serving.sessions.idle_prefill import IdlePrefills
 from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery, version_of
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
@@ -73,6 +74,7 @@ class Sessions:
         self._waits = waits
         self._routing = RequestRouting(this_node, planner)
         self._sharing = calls and PrefillSharing(calls, self._routing.busy_nodes)
+        self.idle_prefills = IdlePrefills(this_node, planner, channels, self._routing)
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._layouts = LayoutCache()
@@ -89,6 +91,7 @@ class Sessions:
             self._nursery = nursery
             self._embeddings = EmbedRequests(self._this_node, self._planner, self._channels, nursery)
             nursery.start_soon(self._routing.run)
+            nursery.start_soon(self.idle_prefills.run)
             if self._sharing:
                 nursery.start_soon(self._sharing.run)
             try:
@@ -178,7 +181,8 @@ class Sessions:
         scope = self._running[request.session_id] = trio.CancelScope()
         self._embedding += 1
         try:
-            with self._limits(scope, request.model_id, settings.request_deadline_seconds) as progressed:
+            limits = self._limits(scope, request.model_id, settings.request_deadline_seconds)
+            with self.idle_prefills.paused(), limits as progressed:
                 return await self._embeddings.embed(request, progressed)
         finally:
             self._embedding -= 1
@@ -220,7 +224,8 @@ class Sessions:
     ) -> None:
         error: MeshinferError | None = None
         try:
-            with self._limits(scope, request.model_id, request.deadline_seconds) as progressed:
+            limits = self._limits(scope, request.model_id, request.deadline_seconds)
+            with self.idle_prefills.paused(request), limits as progressed:
                 parts = self._this_node, self._planner, self._channels, self._routing.warm
                 await kind(request, events, *parts, progressed, self._waits, self._routing, self._sharing).run()
         except MeshinferError as failure:

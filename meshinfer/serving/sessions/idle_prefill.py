@@ -1,0 +1,251 @@
+"""Prefills the next turn of a chat while its user reads (`api.next_turn` predicts the prompt).
+
+This is no request. It uses only the instance that gave the response, as it is, so nothing is placed, grown or repaired.
+The chunks that it has computed stay in the prefix cache when it stops.
+
+    it pauses for                                noticed by
+    a request at this node                       this node, at once
+    a session of any origin at the instance      the first stage, after the current chunk (`OpenSession.yields`)
+    other work on the instance's nodes           their cards
+
+It ends when its conversation goes on, when the instance changes or its memory is wanted, on battery, after a clear of the
+prefix cache, and after `MOST_SECONDS`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, QueueFull
+from meshinfer.base.ids import ModelId, NodeId, SessionId
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.placement.request_routing import RequestRouting
+from meshinfer.serving.seats.backups import BATTERY_SECONDS
+from meshinfer.serving.sessions.runner_channels import RunnerChannels
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.cache_rules import ALL_MODELS, CacheRules
+from meshinfer.wire.records import OpenSession, Prefilled, Sampling, SessionFailed, Token
+from meshinfer.wire.requests import GenerateRequest
+
+log = logging.getLogger(__name__)
+
+MOST_SECONDS = 300.0
+"""From the end of the response. Raising it keeps the model loaded and its laptops awake for longer."""
+POLL_SECONDS = 0.25
+"""Also the delay after a response: a program that sends its next request at once must not wait for a chunk."""
+RETRY_SECONDS = 2.0
+"""The least pause after the first stage had another session. Cards show that session only after this time."""
+_MOST_TURNS = 4
+"""Conversations that wait. Each holds its messages in memory."""
+_MOST_STARTS = 1024
+"""A response gets no prefill if more requests than this have begun since its own start."""
+_TAIL_TOKENS = 16
+"""The end of a prompt that later turns may lack, such as `<think>`."""
+
+
+@dataclass(frozen=True, slots=True)
+class IdlePrefill:
+    """The wish to prefill the turn after a response."""
+
+    answered: GenerateRequest
+    node_ids: tuple[NodeId, ...]
+    """The nodes that gave the response."""
+    predict: Callable[[], GenerateRequest | None]
+    """Returns `answered` with the prompt to prefill, or None if that is cached already. It blocks."""
+    most_seconds: float = math.inf
+
+
+@dataclass(eq=False, slots=True)
+class _Turn:
+    wish: IdlePrefill
+    instance: Instance
+    cache_rules: CacheRules
+    """Those from before the response."""
+    ends_at: float
+    request: GenerateRequest | None = None
+    retry_at: float = 0.0
+    """0 until the first stage has turned it away."""
+
+    def is_continued_by(self, request: GenerateRequest) -> bool:
+        own = self.wish.answered
+        length = own.outline.question_end or max(1, len(own.prompt_ids) - _TAIL_TOKENS)
+        is_same_cache = (request.model_id, request.cache_salt) == (own.model_id, own.cache_salt)
+        return is_same_cache and request.prompt_ids[:length] == own.prompt_ids[:length]
+
+
+class IdlePrefills:
+    """The idle prefills of this origin, one at a time and the latest first; `run` starts it."""
+
+    def __init__(
+        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, routing: RequestRouting
+    ) -> None:
+        self._node, self._planner, self._channels, self._routing = this_node, planner, channels, routing
+        self._turns: list[_Turn] = []
+        self._added = trio.Event()
+        self._requests = 0
+        self._rules_at_start: OrderedDict[SessionId, CacheRules] = OrderedDict()
+        self._scope = trio.CancelScope()
+        self._open_at: Instance | None = None
+        self._battery_read_at, self._is_on_battery = -math.inf, False
+
+    @contextmanager
+    def paused(self, request: GenerateRequest | None = None) -> Generator[None]:
+        """Nothing is prefilled while this context is open. `request` ends the prefill of its own conversation."""
+        self._scope.cancel()
+        self._discount()  # now, because the request may be routed before the cancelled task runs
+        if request is not None:
+            self._turns = [each for each in self._turns if not each.is_continued_by(request)]
+            self._rules_at_start[request.session_id] = self._node.own_card().cache_rules
+            if len(self._rules_at_start) > _MOST_STARTS:
+                self._rules_at_start.popitem(last=False)
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    def add(self, wish: IdlePrefill) -> None:
+        rules = self._rules_at_start.pop(wish.answered.session_id, None)
+        instances = self._node.instances_of(wish.answered.model_id)
+        instance = next((each for each in instances if each.placement.node_ids == wish.node_ids), None)
+        if rules is None or instance is None:
+            return
+        cards = self._node.mesh.topology().by_id
+        limits = (cards[node].keep_alive_seconds or math.inf for node in wish.node_ids if node in cards)
+        ends_at = trio.current_time() + min(MOST_SECONDS, wish.most_seconds, *limits)
+        self._turns = [*self._turns, _Turn(wish, instance, rules, ends_at)][-_MOST_TURNS:]
+        self._added.set()
+
+    def drop(self, model_id: ModelId) -> None:
+        """End the prefills of a model."""
+        self._turns = [each for each in self._turns if each.wish.answered.model_id != model_id]
+        self._scope.cancel()
+
+    async def run(self) -> None:
+        while True:
+            await self._added.wait()
+            self._added = trio.Event()
+            while self._turns:
+                await trio.sleep(POLL_SECONDS)
+                await self._read_battery()
+                self._turns = [each for each in self._turns if self._is_wanted(each)]
+                if turn := next(filter(self._may_start, reversed(self._turns)), None):
+                    with trio.CancelScope() as self._scope:
+                        if await self._attempt(turn):
+                            self._turns = [each for each in self._turns if each is not turn]
+
+    async def _read_battery(self) -> None:
+        """The card of a node without peers does not follow its battery."""
+        if trio.current_time() >= self._battery_read_at + BATTERY_SECONDS:
+            self._battery_read_at = trio.current_time()
+            battery = await self._node.in_thread(self._node.read_battery)
+            self._is_on_battery = battery is not None and not battery.plugged_in
+
+    def _is_wanted(self, turn: _Turn) -> bool:
+        node, answered, nodes = self._node, turn.wish.answered, turn.wish.node_ids
+        instance = node.instance(turn.instance.instance_id, turn.instance.epoch)
+        if instance is None or instance.state != "ready" or not node.is_usable(instance, node.mesh.out_of_reach()):
+            return False
+        cards = [node.mesh.topology().by_id.get(each) for each in nodes]
+        clears = node.own_card().cache_rules.clears_since(turn.cache_rules)
+        return (
+            trio.current_time() < turn.ends_at
+            and bool(cards[0] and cards[0].yields_prefills)
+            and all(each and not (each.on_battery or each.draining) for each in cards)
+            and all(each and (each.salts_cache or not answered.cache_salt) for each in cards)
+            and not (self._is_on_battery and node.node_id in nodes)
+            and {ALL_MODELS, answered.model_id}.isdisjoint(clears)
+            and not (node.is_leaving or node.is_outdated(instance) or self._planner.is_deleted(instance))
+            and not self._planner.eviction.is_awaited(answered.model_id)
+        )
+
+    def _may_start(self, turn: _Turn) -> bool:
+        # The first attempt ignores the instance's own sessions: its cards still count the response.
+        instance = self._node.instance(turn.instance.instance_id)
+        is_busy = bool(turn.retry_at and instance and instance.sessions) or trio.current_time() < turn.retry_at
+        return not (self._requests or is_busy or self._is_in_the_way(turn))
+
+    def _is_in_the_way(self, turn: _Turn) -> bool:
+        """Whether another instance loads or computes on one of its nodes."""
+        others = (each for each in self._node.instances() if each.instance_id != turn.instance.instance_id)
+        working = (each for each in others if each.sessions or each.state in ("placing", "loading"))
+        return any(node in turn.wish.node_ids for each in working for node in each.placement.node_ids)
+
+    async def _attempt(self, turn: _Turn) -> bool:
+        """Returns whether no further attempt follows."""
+        try:
+            turn.request = turn.request or await self._node.in_thread(turn.wish.predict)
+            if turn.request is None or len(turn.request.prompt_ids) >= turn.instance.placement.pool_tokens:
+                return True
+            await self._prefill(turn, turn.request)
+        except QueueFull:
+            turn.retry_at = trio.current_time() + RETRY_SECONDS
+            return False
+        except MeshinferError as error:
+            log.debug("the next turn of request %s is not prefilled: %s", turn.wish.answered.session_id, error.code)
+        except Exception:  # a bug with one conversation must not end the agent, as it would not in a request
+            log.exception("the prefill after request %s has failed", turn.wish.answered.session_id)
+        return True
+
+    async def _prefill(self, turn: _Turn, request: GenerateRequest) -> None:
+        """Raises QueueFull if other work goes first."""
+        instance, position, has_ended = turn.instance, 0, False
+        channels = await self._channels.get(instance)
+        if not self._is_wanted(turn):
+            return
+        session = self._session(instance, request)
+        records, self._open_at = channels.open(session, images=request.image_files), instance
+        try:
+            while not (has_ended or channels.lost) and self._is_wanted(turn):
+                if self._is_in_the_way(turn):
+                    raise QueueFull("another model uses its nodes")
+                await self._read_battery()
+                with trio.move_on_after(POLL_SECONDS):
+                    match (await anext(records, (None, None)))[1]:
+                        case Prefilled(tokens=tokens):
+                            position = tokens or position
+                        case Token():
+                            position, has_ended = len(request.prompt_ids), True
+                        case SessionFailed(code=QueueFull.code, what=what):
+                            raise QueueFull(what)
+                        case _:
+                            return
+        finally:
+            channels.end(session.session_id, cancel=not has_ended)
+            self._discount()
+            prefix = request.prompt_ids[:position]
+            self._routing.warm.remember(request.model_id, prefix, instance.instance_id, request.cache_salt)
+            log.debug("%d tokens of the turn after request %s are cached", position, request.session_id)
+
+    def _session(self, instance: Instance, request: GenerateRequest) -> OpenSession:
+        return OpenSession(
+            session_id=SessionId(uuid.uuid4().hex),
+            instance_id=instance.instance_id,
+            epoch=instance.epoch,
+            token_ids=request.prompt_ids,
+            emitted=0,
+            max_new_tokens=1,  # it never enters the KV cache, which so ends exactly where the next message begins
+            stop_token_ids=(),
+            sampling=Sampling(seed=0),
+            client=request.client,
+            guesses=request.guesses and self._node.settings.speculative_decoding,  # an MTP head has a KV cache too
+            outline=request.outline,
+            stores_cache=request.stores_cache and self._node.own_card().stores_cache,
+            images=request.images,
+            cache_salt=request.cache_salt,
+            yields=True,
+        )
+
+    def _discount(self) -> None:
+        if self._open_at is not None:
+            self._routing.session_ended(self._open_at.placement)
+            self._open_at = None
