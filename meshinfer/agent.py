@@ -232,13 +232,14 @@ async def _start_api(
     api: ApiAddress = await nursery.start(
         partial(serve, app, listener, stop=close, certificate=certificate), name="http"
     )
+    loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(api.host)  # noqa: S104 - compared, not bound
     # Clients cannot dial a wildcard address, so announce the address of an interface.
     for host in dialable_hosts((api.host,), include_loopback=False)[:1]:
         api = replace(api, host=host)
     https_url = replace(api, host=certificate.host or api.host).url.replace("http", "https", 1) if certificate else ""
     public_url = https_url or api.url
     agent.network.own_card.update(api_url="" if is_loopback(api.host) or len(public_url) > 128 else public_url)
-    note_api(agent.setup.settings.home, api.url)
+    note_api(agent.setup.settings.home, api.url, replace(api, host=loopback).url if loopback else "")
     return api.url, https_url
 
 

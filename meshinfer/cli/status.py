@@ -130,11 +130,12 @@ def mesh(
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
     if interruptions:
         parts += ["", *interruption_lines(interruptions, home)]
-    for each in () if interruptions else awaited:  # from an agent of an earlier release
+    reported = {each["model_id"] for each in interruptions}
+    for each in awaited:  # before a model's next step is known, or from an agent of an earlier release
         why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
         missing = f"{each['name']}, {why} for {format_wait(each['missing_seconds'])}"
-        lines = (f"{model_id} is waiting for {missing}." for model_id in each["model_ids"])
-        parts += ["", *(Text(printable(line), style="yellow") for line in lines)]
+        if lines := [f"{model} is waiting for {missing}." for model in each["model_ids"] if model not in reported]:
+            parts += ["", *(Text(printable(line), style="yellow") for line in lines)]
     if not instances and not awaited:
         parts += ["", Text(with_home("No model is loaded. `meshinfer run MODEL` loads one.", home), style="dim")]
     return Group(*parts)

@@ -68,6 +68,11 @@ class Absence:
     """What still counts of its absences before `since`, if it has not stayed in between."""
 
     @property
+    def follows_brief_return(self) -> bool:
+        """Whether the node was back only briefly before this absence, as a closed Mac is."""
+        return self.earlier_gap_seconds > RECONNECT_SECONDS
+
+    @property
     def model_ids(self) -> set[ModelId]:
         """The models of which it stores files."""
         return {held.model_id for held in (*self.card.models, *self.card.parts, *self.card.rank_parts)}
@@ -228,7 +233,7 @@ class Absences:
 
     def napping(self, now: float) -> list[NodeId]:
         """The `returning` nodes whose previous return was brief. They are probably asleep again soon."""
-        return [node for node in self.returning(now) if self._returns[node].earlier_gap_seconds > RECONNECT_SECONDS]
+        return [node for node in self.returning(now) if self._returns[node].follows_brief_return]
 
     def _note_stalls(self, was_absent: Mapping[NodeId, Absence], refuted: AbstractSet[NodeId], now: float) -> None:
         lost, back = self.absent.keys() - was_absent.keys(), was_absent.keys() - self.absent.keys()

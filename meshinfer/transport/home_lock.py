@@ -16,11 +16,11 @@ from __future__ import annotations
 import json
 import logging
 import os
-import re
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, fields
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from meshinfer.base.build import InstalledBuild
 from meshinfer.base.errors import BadInput
@@ -35,7 +35,7 @@ LAST_PORT = "agent.port"
 """File in the home with the port of the last start."""
 
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
-_BUILD = "agent.build"
+_BUILD, _LOOPBACK_API = "agent.build", "agent.loopback"
 
 
 @contextmanager
@@ -60,7 +60,7 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
     except OSError as error:
         raise _unusable(home, error) from error
     try:
-        for note in (_API, _MODELS):
+        for note in (_API, _LOOPBACK_API, _MODELS):
             _forget(home / note)  # may be left over from a killed agent
         if models is not None:
             _note(home / _MODELS, str(models.absolute()))
@@ -68,7 +68,7 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
         _note(home / _PID, str(os.getpid()))
         yield
     finally:
-        for note in (_PID, _API, _MODELS, _BUILD):
+        for note in (_PID, _API, _LOOPBACK_API, _MODELS, _BUILD):
             _forget(home / note)
         lock.release()
 
@@ -112,26 +112,26 @@ def pid_of(home: Path) -> int | None:
     return int(pid) if pid != "unknown" and agent_runs(home) else None
 
 
-def note_api(home: Path, url: str) -> None:
-    """Store the URL of the API of the agent in `home`. `one_agent` removes it at the end."""
+def note_api(home: Path, url: str, loopback_url: str = "") -> None:
+    """Store the URL of the API of the agent in `home`. `one_agent` removes it at the end.
+
+    An API on all interfaces has a `loopback_url` too, for when the machine has lost the address in `url`.
+    """
+    if loopback_url:
+        _note(home / _LOOPBACK_API, loopback_url)
     _note(home / _API, url)
 
 
 def api_of(home: Path) -> str | None:
     """The URL of the API of the agent in `home`; None if no agent runs, or while its API does not listen yet."""
     try:
-        noted = _noted(home / _API)[:256].strip()
+        url = _noted(home / _API)[:256].strip()
     except OSError:
         return None
-    return _still_reachable(noted) if noted and agent_runs(home) else None
-
-
-def _still_reachable(url: str) -> str:
-    """An API on all interfaces is noted with the address that the machine had at the start. Loopback replaces a lost one."""
-    found = re.fullmatch(r"http://(?:([\d.]+)|\[([\da-f:]+)\])(:\d+)", url)
-    if not found or found[1] == "127.0.0.1" or is_own_address(found[1] or found[2]):
-        return url
-    return f"http://{'127.0.0.1' if found[1] else '[::1]'}{found[3]}"
+    with suppress(OSError, ValueError):
+        if (loopback_url := _noted(home / _LOOPBACK_API)) and not is_own_address(urlsplit(url).hostname or ""):
+            url = loopback_url
+    return url if url and agent_runs(home) else None
 
 
 def models_of(home: Path) -> Path | None:

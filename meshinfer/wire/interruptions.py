@@ -36,7 +36,7 @@ class Interruption:
     seconds: float | None = None
     """From now until that step is complete. None: unknown."""
     needs_request: bool = False
-    """The switch is due, and the next request starts it."""
+    """The step is due, and the next request starts it."""
     taken_by: tuple[str, ...] = ()
     """The names of the nodes that load or run the model instead."""
     context_tokens: int = 0
@@ -61,6 +61,8 @@ class Interruption:
     def _outlook(self) -> str:
         model, seconds = self.model_id, format_wait(self.seconds or 0.0)
         when = f" in about {seconds}" if self.seconds else ""
+        if self.needs_request:
+            when = f" with the next request, after about {seconds}"
         match self.next_step:
             case "wait" if self.conversation_tokens:
                 return (
@@ -72,8 +74,6 @@ class Interruption:
                 return f"{model} is waiting for {self._names}. Running responses wait for up to {seconds}{remedy}"
             case "repair":
                 return f"{model} continues on {format_list(self.taken_by) or 'the remaining laptops'}{when}"
-            case "switch" if self.needs_request:
-                return f"{model} continues from disk with the next request, after about {seconds}"
             case "switch":
                 return f"{model} continues from disk{when}"
             case "on_disk":

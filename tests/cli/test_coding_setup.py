@@ -72,6 +72,8 @@ FRONT_MATTER = {
     "after a tab": "---\nmodel:\tother/large\n---\n",
     "from Windows": "\ufeff---\r\ndescription: Use when: asked\r\nmodel: other/large\r\n---\r\n",
     "without an end": "---\nmodel: other/large\n",
+    "with an indented end": "---\nmodel: other/large\n  ---\nbody: a\nmodel: inherit\n",
+    "after an invalid escape": '---\ndescription: "\\UFFFFFFFF"\nmodel: other/large\n---\n',
     "as JSON": '---json\n{\n\t"model": "other/large"\n}\n---\n',
     "as JavaScript": "---js\n{\n  // ours: a, b: c\n  model: 'other/large',\n}\n---\n",
 }

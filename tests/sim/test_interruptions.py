@@ -17,6 +17,7 @@ from meshinfer.testing.witness import SPEED
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.requests import Generated, Waiting
 from tests.sim.test_disk_failover import MIXTURE, ask, is_on_disk
+from tests.sim.test_sleep import sleep
 from tests.sim.test_waiting import disconnect, responding, room
 
 LONG_MIXTURE = with_experts(model_card((8 * MIB,) * 8, kv_elements_per_token=512))
@@ -147,3 +148,26 @@ async def test_a_long_prompt_waits_while_it_is_listed_and_says_why(autojump_cloc
         assert told[-1] is not None
         assert (told[-1].conversation_tokens, told[-1].context_tokens) == refused.value.lengths
         await ask(cluster, (1,) * (tokens - 3))
+
+
+async def test_a_model_that_left_with_its_only_node_is_said_to_wait_for_a_request(autojump_clock: MockClock) -> None:
+    async with room(on=(1,), model=LONG_DENSE, speed=FAST, memory_bytes=62 * MIB) as cluster:
+        cluster.kill(cluster.nodes[1])
+        await trio.sleep(60)
+        (report,) = reports(cluster)
+        assert "continues on the remaining laptops with the next request" in report.text
+
+
+async def test_wakes_change_neither_the_context_nor_a_repair_in_memory(autojump_clock: MockClock) -> None:
+    seen = set[tuple[object, ...]]()
+    async with room(model=LONG_DENSE, speed=FAST, memory_bytes=62 * MIB) as cluster, trio.open_nursery() as nursery:
+        await ask(cluster)
+        await trio.sleep(5)
+        nursery.start_soon(sleep, cluster, 2, 29)
+        await trio.sleep(35)  # the first wake may be a return
+        for _ in range(120):
+            (instance,) = cluster.nodes[0].instances()
+            seen.add((instance.state, instance.placement.node_ids, await usable_context(cluster)))
+            await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert [each[:2] for each in seen] == [("ready", (cluster.nodes[0].node_id,))]

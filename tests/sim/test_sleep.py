@@ -141,3 +141,15 @@ async def test_a_sleeper_does_not_stop_the_model_of_a_restarted_node(autojump_cl
         with pytest.raises(trio.TooSlowError):
             await cluster.until(lambda: not is_on_disk(cluster), 30)
         await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
+
+
+async def test_a_node_without_clients_does_not_repair_alone(autojump_clock: MockClock) -> None:
+    async with room(memory_bytes=GIB) as cluster:
+        await ask(cluster)
+        await trio.sleep(5)
+        for _ in range(3):
+            await gap(cluster, 27)
+            await trio.sleep(2)
+            (instance,) = cluster.nodes[0].instances()
+            assert (instance.state, instance.epoch) == ("ready", 2)
+            assert instance.placement.node_ids == (cluster.nodes[0].node_id,)

@@ -73,14 +73,17 @@ def test_the_default_home_does_not_roam(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize(
-    ("noted", "found"),
+    ("noted", "loopback", "found"),
     [
-        ("http://192.0.2.7:8000", "http://127.0.0.1:8000"),
-        ("http://[2001:db8::7]:8000", "http://[::1]:8000"),
-        ("http://127.0.0.1:8000", "http://127.0.0.1:8000"),
+        ("http://192.0.2.7:8000", "http://127.0.0.1:8000", "http://127.0.0.1:8000"),
+        ("http://[2001:db8::7]:8000", "http://[::1]:8000", "http://[::1]:8000"),
+        ("http://127.0.0.1:8000", "http://[::1]:8000", "http://127.0.0.1:8000"),
+        ("http://192.0.2.7:8000", "", "http://192.0.2.7:8000"),
     ],
 )
-def test_loopback_replaces_an_address_that_the_machine_has_lost(tmp_path: Path, noted: str, found: str) -> None:
+def test_loopback_replaces_a_lost_address_of_an_api_on_all_interfaces(
+    tmp_path: Path, noted: str, loopback: str, found: str
+) -> None:
     with one_agent(tmp_path):
-        note_api(tmp_path, noted)
+        note_api(tmp_path, noted, loopback)
         assert api_of(tmp_path) == found

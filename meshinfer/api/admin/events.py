@@ -71,7 +71,7 @@ class EventsApi(Endpoints):
         own, news = self._backend.node_id, News()
         news.own = own
         news.update(self._backend.topology(), (), trio.current_time())  # the initial state produces no notices
-        news.of_interruptions(self._backend.interruptions())
+        news.of_interruptions(self._backend.interruptions(), trio.current_time())
         state: State = live_state(self._backend, self._requests, clock_offset, key_id)
         yield data_event(
             {
@@ -95,7 +95,7 @@ class EventsApi(Endpoints):
             before, state = state, live_state(self._backend, self._requests, clock_offset, key_id)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]
             sentences = [] if key_id else news.update(self._backend.topology(), left, trio.current_time())
-            sentences += [] if key_id else news.of_interruptions(self._backend.interruptions())
+            sentences += [] if key_id else news.of_interruptions(self._backend.interruptions(), trio.current_time())
             changes = difference(before, state)
             if changes or sentences or trio.current_time() >= sent_at + HEARTBEAT_SECONDS:
                 sent_at = trio.current_time()

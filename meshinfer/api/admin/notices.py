@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.units import format_list
-from meshinfer.serving.absences import LOST_SECONDS
+from meshinfer.serving.absences import LOST_SECONDS, STAY_SECONDS
 from meshinfer.serving.instances import Instance, instances
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
@@ -37,7 +37,8 @@ class News:
         self._silent_since: dict[NodeId, float] = {}
         self._lost: set[NodeId] = set()
         self._instances: dict[InstanceId, _Seen] = {}
-        self._interruptions: set[tuple[object, ...]] = set()
+        self._interruptions: dict[tuple[object, ...], float] = {}
+        """When each announced report last held."""
 
     def update(self, topology: Topology, left: Collection[NodeId], now: float) -> list[str]:
         """Notices about what has changed since the last call. Call it at least every LOST_SECONDS.
@@ -50,10 +51,19 @@ class News:
         names = _names([*self._cards.values(), *topology.nodes])
         return [*self._nodes(topology, left, now, names), *self._models(topology, names)]
 
-    def of_interruptions(self, reports: Collection[Interruption]) -> list[str]:
-        """The texts of the reports that are new. An agent's log has them already."""
-        known, self._interruptions = self._interruptions, {each.key for each in reports}
-        return [each.text for each in reports if each.key not in known]
+    def of_interruptions(self, reports: Collection[Interruption], now: float) -> list[str]:
+        """The texts of the reports that are new, after `update`. An agent's log has them already.
+
+        A node must count as lost first, and a report that pauses for a closed Mac's wake is not new.
+        """
+        known = {key: at for key, at in self._interruptions.items() if now < at + STAY_SECONDS}
+        certain = [
+            report
+            for report in reports
+            if not any(each.state == "lost" and each.node_id in self._cards for each in report.nodes)
+        ]
+        self._interruptions = known | {each.key: now for each in certain}
+        return [each.text for each in certain if each.key not in known]
 
     def _nodes(
         self, topology: Topology, left: Collection[NodeId], now: float, names: Mapping[NodeId, str]

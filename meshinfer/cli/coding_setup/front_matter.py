@@ -13,7 +13,9 @@ from contextlib import suppress
 # ruff: noqa: PLC0415 - PyYAML is imported at its first use, so that `--help` is fast
 
 _PARTS = re.compile(r"---[^\n]*\n(.*?)(?:^---[^\n]*\n?|\Z)(.*)", re.DOTALL | re.MULTILINE)
-"""opencode needs no closing line, and that of Claude Code may be indented."""
+"""opencode needs no closing line."""
+_INDENTED_END = re.compile(r"^[ \t]+---", re.MULTILINE)
+"""Only Claude Code takes this for a closing line."""
 _FIELD = re.compile(r"""["']?([\w-]+)["']?[ \t]*:(.*)""", re.DOTALL)
 _MODEL_IN_BRACES = re.compile(r"""[{,\n]\s*["']?model["']?\s*:\s*([^,}\n]+)""")
 
@@ -24,10 +26,17 @@ def split_front_matter(text: str) -> tuple[dict[str, str], str]:
     if not found:
         return {}, text.strip()
     header, body = found.groups()
+    fields = _fields(header)
+    if (end := _INDENTED_END.search(header)) and (model := _fields(header[: end.start()]).get("model")):
+        fields["model"] = model
+    return fields, body.strip()
+
+
+def _fields(header: str) -> dict[str, str]:
     try:
-        return _yaml_fields(header), body.strip()
+        return _yaml_fields(header)
     except ValueError:
-        return _repaired_fields(header.expandtabs(2)), body.strip()
+        return _repaired_fields(header.expandtabs(2))
 
 
 def _yaml_fields(header: str) -> dict[str, str]:
@@ -40,7 +49,7 @@ def _yaml_fields(header: str) -> dict[str, str]:
         if not isinstance(root, yaml.MappingNode):
             raise ValueError("it is not a mapping")  # noqa: TRY004 - the text is wrong, not its type
         loader.flatten_mapping(root)  # `<<: *defaults`
-    except (yaml.YAMLError, RecursionError) as error:
+    except (yaml.YAMLError, RecursionError, OverflowError) as error:
         raise ValueError("it is not YAML") from error
 
     def text(node: yaml.Node) -> str:

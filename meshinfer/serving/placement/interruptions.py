@@ -102,7 +102,8 @@ class Interruptions:
             seconds = max(0.0, self._end_of_wait(absent) - now)
             return replace(report, seconds=seconds, context_tokens=context_tokens, conversation_tokens=tokens)
         seconds = max(0.0, error.due_at - now) + error.pause_seconds
-        return replace(report, seconds=seconds, needs_request=error.next_step == "switch" and now > error.due_at + 1)
+        is_repaired_unasked = error.next_step == "repair" and bool(self._node.instances_of(model_id))
+        return replace(report, seconds=seconds, needs_request=not is_repaired_unasked and now > error.due_at + 1)
 
     def _end_of_wait(self, absent: Iterable[Absence]) -> float:
         return max(each.since for each in absent) + self._node.settings.node_wait_seconds

@@ -95,10 +95,12 @@ class PoolGrowth:
 
     def briefly_absent(self, model_id: ModelId) -> list[Absence]:
         """The absent nodes whose memory the usable context still counts. A longer conversation waits for them."""
-        if any(each.placement.stands_in_for for each in self._running(model_id)):
+        running = self._running(model_id)
+        if any(each.placement.stands_in_for for each in running):
             return []
         lost_at = trio.current_time() - LONGEST_DELAY_SECONDS
         expected = self._planner.node_waits.expected(model_id)
+        expected = [each for each in expected if not (running and each.follows_brief_return)]
         return [each for each in expected if each.since - each.earlier_gap_seconds > lost_at]
 
     def _running(self, model_id: ModelId) -> list[Instance]:
@@ -113,8 +115,8 @@ class PoolGrowth:
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
         constraints = Constraints.like(own[0]) if own else Constraints()
         away = {*absences.absent}
-        if own and own[0].stands_in_for:
-            away.update(absences.napping(trio.current_time()))
+        if own:
+            away.update(each for each in absences.napping(trio.current_time()) if each not in own[0].node_ids)
         present = (each for each in node.mesh.topology().nodes if each.node_id not in away)
         freed = [each.instance_id for each in node.instances() if each.placement.model_id not in kept]
         nodes = [

@@ -24,6 +24,7 @@ from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.reachability import within_reach
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import Placement
 
 log = logging.getLogger(__name__)
@@ -113,7 +114,22 @@ class Repairs:
             and self._this_node.node_id in possible_planners(self._this_node, instance.placement.model_id)
             and not self._this_node.is_outdated(instance)
             and not (self._has_failed(instance) and self._failed_repairs[instance.instance_id] >= MOST_FAILED_REPAIRS)
+            and not self._is_cut_off_from_clients(instance)
         )
+
+    def _is_cut_off_from_clients(self, instance: Instance) -> bool:
+        """Whether this node is alone, and only silent nodes have had requests for the model.
+
+        They repair it on their side. A repair here would serve nobody, and could displace theirs when the network returns.
+        """
+
+        def has_clients(card: NodeCard) -> bool:
+            return any(each.model_id == instance.placement.model_id for each in card.request_sizes)
+
+        absent = self._planner.node_waits.absences().absent
+        present = [card for card in self._this_node.mesh.topology().nodes if card.node_id not in absent]
+        silent = (each.card for each in absent.values() if not each.has_ended)
+        return len(present) == 1 and not has_clients(present[0]) and any(map(has_clients, silent))
 
     def _has_failed(self, instance: Instance) -> bool:
         """Whether a seat has ended by itself, while all nodes are there."""

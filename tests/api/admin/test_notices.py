@@ -10,6 +10,7 @@ from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat
+from meshinfer.wire.interruptions import AbsentNode, Interruption
 
 ANNA, BEN = NodeId("anna"), NodeId("ben")
 PLACED = Placement(
@@ -112,3 +113,14 @@ def test_a_larger_pool_is_not_told_as_loading(tell):
 
     assert tell(*grown("loading")) == []
     assert tell(*grown("ready")) == ["The KV cache of tiny grew to 2048 tokens."]
+
+
+def test_a_loss_is_reported_once_it_is_certain_and_not_again_after_a_wake():
+    news, both = News(), Topology.of([node_card("anna"), node_card("ben")], [])
+    alone = both.without({BEN})
+    report = Interruption(PLACED.model_id, (AbsentNode(BEN, "ben", "lost", "12:00:00"),), "on_disk")
+    told = []
+    for now, topology in ((0, both), (2, alone), (8, alone), (20, both), (23, alone), (30, alone)):
+        news.update(topology, (), now)
+        told += [(now, text) for text in news.of_interruptions([report] if topology is alone else [], now)]
+    assert told == [(8, report.text)]

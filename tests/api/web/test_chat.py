@@ -104,7 +104,7 @@ def test_every_panel_reports_a_loss_in_the_agents_words(start_node: Callable[...
         node.backend.interrupted = [Interruption(node.backend.requests[0].model_id, (ben,), "switch", 25.0)]
         story = node.backend.interrupted[0].text
         expect(page.get_by_role("article").last).to_contain_text(story)
-        expect(page.get_by_label("Model", exact=True)).to_contain_text("waiting for ben")
+        expect(page.locator(".model-choice select")).to_contain_text("waiting for ben")
         page.get_by_role("link", name="Mesh", exact=True).click()
         expect(page.get_by_text(story).first).to_be_visible()
 
