@@ -3,8 +3,8 @@
 // An input is rounded to one plane of bytes (8 bits), or to two (16 bits): the second has what the first has left. A group's
 // scale multiplies its sum as an integer, so sums become float32 only once in INPUT_GROUP columns.
 //
-// One or two inputs are multiplied with the panel as it lies. For more, it is unpacked to bytes first. Both take the same steps,
-// so an input's result does not depend on the other inputs.
+// The few inputs of a decode step are multiplied with the panel as it lies, which overlaps with reading it. For more, it is
+// unpacked to bytes first. Both take the same steps, so an input's result does not depend on the other inputs.
 #pragma once
 #include "k_blocks.h"
 #include "rounded.h"
@@ -17,7 +17,9 @@ class InputsOfKQuants {
  public:
   void prepare(const float* const* x, int count, int columns, bool is_narrow) {
     count_ = count, blocks_ = columns / K_COLUMNS, planes_ = is_narrow ? 1 : 2;
-    tiles_ = (count * planes_ + MOST_PLANES - 1) / MOST_PLANES;
+    is_direct_ = count <= (is_narrow ? MOST_NARROW_DIRECT : MOST_DIRECT);
+    const int tile_planes = is_direct_ ? 2 * DIRECT_TILE : MOST_PLANES;
+    tiles_ = (count * planes_ + tile_planes - 1) / tile_planes;
     if (const size_t size = (size_t)count * blocks_ * planes_; size > rounded_.size()) rounded_.resize(size);
     in_parts(tiles_, MOST_PLANES * columns, [&](int from, int to) {
       for (int tile = from; tile < to; ++tile) {  // its planes lie in the order of their use: block after block
@@ -36,7 +38,8 @@ class InputsOfKQuants {
 
  private:
   static constexpr int MOST_PLANES = VECTOR_REGISTERS == 32 ? 8 : 6;  // of a tile; each takes two registers for its sums
-  static constexpr int MOST_DIRECT = 2, AHEAD_BYTES = 3072;
+  static constexpr int DIRECT_TILE = VECTOR_REGISTERS == 32 ? 4 : 2;  // inputs; with more, the sums leave the registers
+  static constexpr int MOST_DIRECT = 4 * DIRECT_TILE, MOST_NARROW_DIRECT = 2;
   static constexpr int INPUT_GROUP = 128;  // columns with one scale; llama.cpp has 256
   static constexpr float LOW_STEPS = 254;  // of the second plane in one step of the first
 
@@ -46,6 +49,20 @@ class InputsOfKQuants {
     float scales[K_COLUMNS / INPUT_GROUP];
     float sums_of_32[K_COLUMNS / 32], sums_of_16[K_COLUMNS / 16];  // in an input's first plane, for both
     int32_t starts[K_COLUMNS / 16];                                // sums of `add_fours` with weights of -K_ZERO
+  };
+
+  // What a kernel prefetches during each block: `bytes` from each of four streams. Reading four pages at once makes a decode
+  // product 7 % (Q4_K) to 25 % (Q6_K) faster on a Xeon.
+  struct Prefetch {
+    static constexpr int STREAMS = 4;
+    const char* at;
+    int64_t bytes, stride;  // from stream to stream
+    int64_t done;           // bytes of the current streams
+
+    void next_block() {
+      at += bytes, done += bytes;
+      if (done >= stride) at += (STREAMS - 1) * stride, done = 0;
+    }
   };
 
   template <class Type>
@@ -155,19 +172,19 @@ class InputsOfKQuants {
     }
   }
 
-  // Multiplies all tiles with a panel, and meanwhile fetches as many bytes from `ahead` on.
+  // Multiplies all tiles with a panel, and meanwhile prefetches as many bytes.
   template <class Reader, int MOST>
-  void run(const char* panel, const char* ahead, int rows, float* out, int64_t stride) const {
+  void run(const char* panel, Prefetch ahead, int rows, float* out, int64_t stride) const {
     using Kernel = decltype(&products<Reader, 1, 1>);
-    constexpr int NARROW = Reader::IS_DIRECT ? MOST_DIRECT : MOST;
+    static constexpr int NARROW = Reader::IS_DIRECT ? MOST_NARROW_DIRECT : MOST;
     static constexpr auto kernels = []<int... I>(std::integer_sequence<int, I...>) {
-      return std::array<std::array<Kernel, NARROW>, 2>{{{products<Reader, I + 1, 1>...}, {products<Reader, std::min(I + 1, MOST / 2), 2>...}}};
-    }(std::make_integer_sequence<int, NARROW>());
-    const int share = (Reader::BYTES * PANEL_ROWS + tiles_ - 1) / tiles_;  // of each block
-    for (int tile = 0; tile < tiles_; ++tile, ahead += share * blocks_) {
+      return std::array<std::array<Kernel, MOST>, 2>{
+          {{products<Reader, std::min(I + 1, NARROW), 1>...}, {products<Reader, std::min(I + 1, MOST / 2), 2>...}}};
+    }(std::make_integer_sequence<int, MOST>());
+    for (int tile = 0; tile < tiles_; ++tile, ahead.at += Prefetch::STREAMS * ahead.bytes * blocks_) {
       const int first = first_input(tile), inputs = first_input(tile + 1) - first;
       Floats totals[MOST][2];
-      kernels[planes_ - 1][inputs - 1](panel, &rounded_[(size_t)first * blocks_ * planes_], blocks_, ahead, share, totals);
+      kernels[planes_ - 1][inputs - 1](panel, &rounded_[(size_t)first * blocks_ * planes_], blocks_, ahead, totals);
       for (int m = 0; m < inputs; ++m) {
         float* const to = out + (first + m) * stride;
         if (rows == PANEL_ROWS) store(to, totals[m][0]), store(to + W, totals[m][1]);
@@ -178,21 +195,26 @@ class InputsOfKQuants {
 
   // results[m] = the m-th input times the panel.
   template <class Reader, int M, int PLANES>
-  __attribute__((noinline)) static void products(const char* panel, const Plane* x, int blocks, const char* ahead, int share,
-                                                 Floats (*results)[2]) {
+  __attribute__((noinline)) static void products(const char* panel, const Plane* x, int blocks, Prefetch ahead, Floats (*results)[2]) {
     // The halves of `add_fours` hold 16 products with 4 bits. With more bits they hold 8, if those of 6 bits start at -K_ZERO.
     constexpr int SPAN = SUMS_IN_HALVES && Reader::WIDTH > 4 ? 16 : Reader::GROUP, P = M * PLANES;
     constexpr int SPANS = K_COLUMNS / SPAN, LINES = Reader::BYTES * PANEL_ROWS / 64 / SPANS / (Reader::IS_DIRECT ? 1 : 2) + 1;
-    const int64_t step = (share + SPANS * LINES - 1) / (SPANS * LINES);
+    constexpr int STREAMS = Reader::IS_DIRECT ? Prefetch::STREAMS : 1;  // a prompt has time to read them one after the other
+    const int64_t step = (Prefetch::STREAMS * ahead.bytes + SPANS * LINES - 1) / (SPANS * LINES);
     Floats totals[M][2] = {};
-    for (int k = 0; k < blocks; ++k, panel += Reader::STEP, x += P, ahead += share) {
+    for (int k = 0; k < blocks; ++k, panel += Reader::STEP, x += P, ahead.next_block()) {
       const Reader weights[2] = {{panel, 0}, {panel, 1}};
-      const char* fetched = ahead;
+      const char* fetched = ahead.at;
       repeat<K_COLUMNS / INPUT_GROUP, Reader::IS_DIRECT>([&](auto h) __attribute__((always_inline)) {
         Ints scaled[P][2] = {};
         repeat<INPUT_GROUP / SPAN, Reader::IS_DIRECT>([&](auto within) __attribute__((always_inline)) {
           const auto span = h * (INPUT_GROUP / SPAN) + within;
-          for (int line = 0; line < LINES; ++line, fetched += step) __builtin_prefetch(fetched, 0, Reader::IS_DIRECT ? 3 : 2);
+#pragma GCC unroll 16
+          for (int line = 0; line < LINES; ++line) {
+            const int stream = (span * LINES + line) % STREAMS;
+            __builtin_prefetch(fetched + stream * ahead.stride, 0, Reader::IS_DIRECT ? 3 : 2);
+            if (stream == STREAMS - 1) fetched += step;
+          }
           Ints sums[P][2] = {};
           if constexpr (!Reader::HAS_MINIMA)
             for (int p = 0; p < P; ++p) sums[p][0] = sums[p][1] = in_all_lanes(x[p].starts + span);
@@ -237,6 +259,7 @@ class InputsOfKQuants {
   }
 
   int count_ = 0, blocks_ = 0, planes_ = 0, tiles_ = 0;
+  bool is_direct_ = false;
   std::vector<Plane> rounded_;
 };
 
@@ -245,13 +268,18 @@ void InputsOfKQuants::multiply_as(const Weights& w, int row, float* out, int64_t
   const int rows = std::min(PANEL_ROWS, w.rows - row);
   const int64_t size = PANEL_ROWS * w.pitch;
   const char* panel = w.values + row * w.pitch;
-  const char* ahead = panel + (count_ <= MOST_DIRECT ? AHEAD_BYTES : size);
+  constexpr int64_t BLOCK = Type::BYTES * PANEL_ROWS, PART = BLOCK / Prefetch::STREAMS;
+  const int64_t share = (PART + tiles_ - 1) / tiles_;
+  Prefetch ahead{panel + size, share, share, 0};  // the next panel
   if (!w.is_interleaved || rows < PANEL_ROWS) {
     char* const copy = scratch<char>(size);
     interleave<Type>(panel, w.pitch, rows, copy);
-    ahead = panel + size, panel = copy;
+    panel = copy;
+  } else if (is_direct_ && tiles_ == 1) {  // each stream is one of four blocks, with one block of lead
+    const int phase = (int64_t)row / PANEL_ROWS * blocks_ % Prefetch::STREAMS;
+    ahead = {panel + (Prefetch::STREAMS + 1 - phase) * BLOCK + phase * PART, PART, BLOCK, phase * PART};
   }
-  if (count_ <= MOST_DIRECT) return run<Direct<Type>, MOST_DIRECT * 2>(panel, ahead, rows, out, stride);
+  if (is_direct_) return run<Direct<Type>, 2 * DIRECT_TILE>(panel, ahead, rows, out, stride);
   auto* const unpacked = scratch<UnpackedBlock<Type>>(blocks_);
   for (int k = 0; k < blocks_; ++k) unpacked[k].set(panel + k * Type::BYTES * PANEL_ROWS);
   run<Unpacked<Type>, MOST_PLANES>((const char*)unpacked, ahead, rows, out, stride);

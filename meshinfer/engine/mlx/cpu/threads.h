@@ -84,7 +84,7 @@ class Threads {
   // take a core for a millisecond or two after each token; a program that computes takes half of it, in slices of 3 ms.
   static constexpr int LOST_SHARE = 5;
   static constexpr auto BURST = std::chrono::milliseconds(8);
-  static constexpr auto WATCH = std::chrono::microseconds(50);  // longer saves wake-ups and costs processor time
+  static constexpr auto WATCH = std::chrono::microseconds(250);  // covers a layer's serial operations; longer costs processor time
 
   static inline thread_local bool is_inside_ = false;
   struct Inside {
