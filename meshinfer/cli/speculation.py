@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from meshinfer.cli.terminal import printable
+from meshinfer.models.catalogue import companion_of, held_as, pull_for_drafts
+from meshinfer.models.sources.quantisations import typed_name
 from meshinfer.topology.speculation import NO_ROLLBACK, NOT_FASTER, NOT_LOADED, SEVERAL_SESSIONS, SWITCHED_OFF
 
 _OBSTACLES = {
@@ -35,20 +38,24 @@ def drafts_text(instance: Any) -> str:
     return printable(f"{both}; {why}" if why else both)
 
 
-def drafts_advice(instance: Any) -> str:
-    """What would add a missing source of draft tokens. Empty if there is nothing to do."""
+def drafts_advice(instance: Any, held: Collection[str] = ()) -> str:
+    """What would add a missing source of draft tokens, if the mesh has the `held` models. Empty if there is nothing to do."""
     if not (report := instance.get("speculation")):
         return ""
     if report["obstacle"] == NO_ROLLBACK:
         return "If the nodes run different versions, updating them may allow drafts."
     if report["obstacle"] == NOT_LOADED:
         return "The log of the node with the first layers has the draft model's error."
-    if len(report["sources"]) == 1:
-        return (
-            "If memory is spare, the next load takes any stored model of the same family as its draft model, "
-            "up to an eighth of the active weights."
-        )
-    return ""
+    if len(report["sources"]) != 1:
+        return ""
+    model_id = instance["placement"]["model_id"]
+    if not (wanted := pull_for_drafts(model_id)):
+        return "For faster decode, pull a model of the same family with at most an eighth of the active weights."
+    if wanted != companion_of(model_id):
+        return f"For faster decode, `meshinfer pull {wanted}` gets this model with its MTP head."
+    if held_as(wanted, held):
+        return f"The next load drafts with {typed_name(wanted)}, if memory is spare."
+    return f"For faster decode, run `meshinfer pull {typed_name(wanted)}`. The next load drafts with it."
 
 
 def _acceptance(accepted: int, proposed: int) -> str:

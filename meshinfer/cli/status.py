@@ -69,7 +69,10 @@ def status(
     if as_json:
         print_json({"node_id": here, "topology": topology, **loaded, **at_risk, "remarks": remarks})
         return
-    extras = loaded.get("extra_ids", ())
+    extras, held = loaded.get("extra_ids", ()), list[str]()
+    if any(len((each.get("speculation") or {}).get("sources", ())) == 1 for each in instances):
+        with suppress(MeshinferError):
+            held = [each["model_id"] for each in get(url, api_key, "/models")["models"]]
     shown = mesh(
         topology,
         instances,
@@ -80,6 +83,7 @@ def status(
         awaited=awaited,
         extra_ids=extras,
         interruptions=loaded.get("interruptions", ()),
+        held=held,
     )
     out.print(shown, crop=False)
     lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
@@ -104,6 +108,7 @@ def mesh(
     awaited: Sequence[Any] = (),
     extra_ids: Sequence[str] = (),
     interruptions: Sequence[Any] = (),
+    held: Sequence[str] = (),
 ) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
     nodes: dict[str, Any] = topology["nodes"]
@@ -124,7 +129,7 @@ def mesh(
     named = {each["node_id"]: each for each in awaited} | nodes
     for instance in instances:
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
-        parts += ["", layers_of(shown, named, verbose=verbose)]
+        parts += ["", layers_of(shown, named, verbose=verbose, held=held)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
         lines = [] if instance.get("from_disk") else [_EXTRA] if instance["instance_id"] in extra_ids else lines
         parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
@@ -223,8 +228,10 @@ def links_table(nodes: dict[str, Any]) -> Table:
     return table
 
 
-def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) -> RenderableType:
-    """A heading for the instance, and a bar for each seat that shows its layers."""
+def layers_of(
+    instance: Any, nodes: dict[str, Any], *, verbose: bool = False, held: Sequence[str] = ()
+) -> RenderableType:
+    """A heading for the instance, and a bar for each seat that shows its layers. `held`: the models of the mesh."""
     from meshinfer.cli.speculation import drafts_advice, drafts_text
 
     placement = instance["placement"]
@@ -282,7 +289,8 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         )
     rows.append(table)
     if drafts := drafts_text(instance):
-        rows.append(Padding.indent(Text(f"Drafts: {drafts}.\n{drafts_advice(instance)}".strip(), style="dim"), 2))
+        advice = drafts_advice(instance, held)
+        rows.append(Padding.indent(Text(f"Drafts: {drafts}.\n{advice}".strip(), style="dim"), 2))
     return Group(*rows)
 
 

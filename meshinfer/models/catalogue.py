@@ -166,6 +166,7 @@ _HEADS = {row["model_id"]: ModelId(row["head"]) for row in _LISTED if "head" in 
 KNOWN_HEADS = frozenset(_HEADS.values())
 """Separate MTP heads. They cannot run alone."""
 _DRAFTS = {row["alias"]: row["draft"] for row in _LISTED if "draft" in row}
+_WITH_HEAD = {row["alias"]: row["with_head"] for row in _LISTED if "with_head" in row}
 
 
 def companion_of(model_id: str) -> ModelId | None:
@@ -173,6 +174,11 @@ def companion_of(model_id: str) -> ModelId | None:
     if draft := _DRAFTS.get(alias_of(model_id)):
         return next(form.model_id for form in FORMS[draft] if form.name == _FORM_BY_ID[model_id][1].name)
     return _HEADS.get(model_id)
+
+
+def pull_for_drafts(model_id: str) -> str:
+    """What to pull so that a known model gets a drafter: its companion, or a file of it that has the MTP head."""
+    return companion_of(model_id) or _WITH_HEAD.get(alias_of(model_id), "")
 
 
 def companions_among(held: Collection[str]) -> set[str]:

@@ -83,7 +83,7 @@ def machine(gguf_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_each_model_has_a_gguf_form_whose_tag_selects_a_file():
     single = [known.alias for known in KNOWN if known.alias not in FORMS]
-    assert single == ["smollm2-135m", "smolvlm-256m", "deepseek-v4.1-flash"]
+    assert single == ["smollm2-135m", "smolvlm-256m", "qwen3.6-35b-a3b-mtp", "deepseek-v4.1-flash"]
     assert parse_model_name(f"{single[-1]}:gguf") == parse_model_name(single[-1])
     assert split_tag(parse_model_name(single[-1])) == ("unsloth/DeepSeek-V4.1-Flash-1017-GGUF", "UD-IQ1_S")
     for alias, (mlx, gguf) in FORMS.items():

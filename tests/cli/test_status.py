@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 
 from meshinfer.cli.mesh_texts import lost_with, round_trip
+from meshinfer.cli.speculation import drafts_advice
 from meshinfer.cli.status import bar, mesh, nodes_table, pauses
 from meshinfer.topology.graph import card_to_json
 from meshinfer_testing.machine_cards import gaming_pc, macbook
@@ -241,3 +242,17 @@ def test_a_mixed_mesh_names_the_system_of_each_node():
     assert "node0 macOS" in mixed
     assert "node1 Windows" in mixed
     assert "Linux" not in named("Linux x86_64", "Linux aarch64")
+
+
+@pytest.mark.parametrize(
+    ("model_id", "held", "advice"),
+    [
+        ("mlx-community/Qwen3-8B-4bit", (), "run `meshinfer pull mlx-community/Qwen3-0.6B-4bit`"),
+        ("mlx-community/Qwen3-8B-4bit", ("mlx-community/Qwen3-0.6B-4bit",), "if memory is spare"),
+        ("unsloth/Qwen3.6-35B-A3B-GGUF__UD-Q4_K_M", (), "`meshinfer pull qwen3.6-35b-a3b-mtp`"),
+        ("own/model", (), "pull a model of the same family"),
+    ],
+)
+def test_a_model_without_a_drafter_says_what_to_pull(model_id: str, held: tuple[str, ...], advice: str):
+    instance = {"placement": {"model_id": model_id}, "speculation": {"sources": ["prompt_lookup"], "obstacle": ""}}
+    assert advice in drafts_advice(instance, held)

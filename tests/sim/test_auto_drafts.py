@@ -171,3 +171,25 @@ def test_a_load_does_not_wait_for_a_long_copy() -> None:
         assert not (await served(cluster)).auto_draft
 
     simulate(mesh(9000, SMALL), scenario, 2)
+
+
+@pytest.mark.parametrize("mib", [5500, 5100], ids=["roomy", "tight"])
+@pytest.mark.parametrize("restarted", [(0,), (1,), (0, 1)])
+def test_switching_speculation_on_brings_the_draft_model_back(mib: int, restarted: tuple[int, ...]) -> None:
+    is_on = False
+
+    def equip(node: NodeCard) -> NodeCard:
+        return replace(node, speculates=is_on or node.name not in {f"node{index}" for index in restarted})
+
+    async def scenario(cluster: Cluster) -> None:
+        nonlocal is_on
+        assert not (await served(cluster)).auto_draft
+        await trio.sleep(2)
+        is_on = True
+        for node in [cluster.nodes[index] for index in restarted]:
+            cluster.kill(node)
+            await cluster.restart(node)
+            await trio.sleep(20)
+        assert (await served(cluster)).auto_draft
+
+    simulate(Cluster(random.Random(1), memory_bytes=mib * MIB, model=LARGE, others=(SMALL,), equip=equip), scenario, 2)

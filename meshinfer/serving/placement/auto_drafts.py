@@ -6,7 +6,8 @@
     loads for a repair or as a copy    none
     loads otherwise                    the best one that fits, if its files arrive in time
 
-Files that would arrive late are copied while the model serves, for its next load.
+Files that would arrive late are copied while the model serves, for its next load. After `speculative_decoding` was switched on,
+a model's next placement counts as its first load, even if a runner has to load again for it.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.planning.auto_draft import arrives_in_time, copy_seconds, priced, takes_auto_draft, with_auto_draft
+from meshinfer.planning.downloads import as_if_everywhere
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
@@ -34,6 +37,7 @@ from meshinfer.serving.model_files.stored_drafts import CARDS_SECONDS, StoredDra
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.files import write_atomically
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import AutoDraft, Placement, Seat
 from meshinfer.wire.messages import Place
@@ -41,6 +45,8 @@ from meshinfer.wire.messages import Place
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 5.0
+FILE_NAME = "models-without-drafts.json"
+"""In the home, because the setting changes only with a restart."""
 
 
 class AutoDrafts:
@@ -49,6 +55,11 @@ class AutoDrafts:
     def __init__(self, this_node: ThisNode) -> None:
         self._node = this_node
         self._stored: StoredDrafts | None = None
+        self._path = this_node.settings.home / FILE_NAME
+        self._were_off = set[ModelId]()
+        """The models that last ran on a node with `speculative_decoding` off."""
+        with suppress(OSError, msgspec.MsgspecError, UnicodeError):
+            self._were_off = msgspec.json.decode(self._path.read_bytes(), type=set[ModelId])
 
     async def to_lease(
         self, instance_id: InstanceId, plans: Sequence[Plan], ask: Place | None, *, has_cut: bool
@@ -71,14 +82,18 @@ class AutoDrafts:
         """`plans`, each with a draft model if it gets one. `has_cut`: the model has been placed before."""
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
             return list(map(_plain, plans))
+        if is_switched_on := card.model_id in self._were_off:
+            first = plans[0].placement
+            ask = ask or Place(
+                card.model_id, Workload(first.context_tokens, first.concurrency), Constraints.like(first)
+            )
+            topology, has_cut = as_if_everywhere(topology, card), first.is_fixed  # a shifted cut may fetch layers
         drafts = await self._stored.of(card) if ask and self._stored else []
         query = self._query(topology, card, ask)
         may_shift = ask is not None and not (has_cut or ask.placement or ask.constraints.layers)
+        with_best = partial(_with_best, may_shift=may_shift, may_reload=is_switched_on)
         return await self._node.in_thread(
-            lambda: [
-                _with_best(query, _plain(each), drafts, self._least_pool(each.placement, ask), may_shift=may_shift)
-                for each in plans
-            ]
+            lambda: [with_best(query, _plain(each), drafts, self._least_pool(each.placement, ask)) for each in plans]
         )
 
     def _query(self, topology: Topology, card: ModelCard, ask: Place | None) -> PlanQuery:
@@ -98,6 +113,7 @@ class AutoDrafts:
         node, known, tried = self._node, set[tuple[ModelId, str]](), set[InstanceId]()
         async with trio.open_nursery() as nursery:
             self._stored = stored = StoredDrafts(node, nursery)
+            nursery.start_soon(self._note_settings)
             while True:
                 cards = node.mesh.topology().nodes if node.own_card().speculates else ()
                 held = {(each.model_id, each.digest) for card in cards for each in (*card.models, *card.parts)}
@@ -114,6 +130,23 @@ class AutoDrafts:
                         nursery.start_soon(self._copy_ahead, stored, instance)
                 known, tried = held, tried & {each.instance_id for each in own}
                 await trio.sleep(LOOK_SECONDS)
+
+    async def _note_settings(self) -> None:
+        """Keep `_were_off` current. Every node does, because any may be elected to plan."""
+        watch = self._node.mesh.changes()
+        while True:
+            cards = self._node.mesh.topology().by_id
+            ready = [each.placement for each in self._node.instances() if each.state == "ready"]
+            off = {
+                each.model_id
+                for each in ready
+                if any(it in cards and cards[it].speculates is False for it in each.node_ids)
+            }
+            if (were_off := self._were_off - {each.model_id for each in ready} | off) != self._were_off:
+                self._were_off = were_off
+                with suppress(OSError):  # the model then gets its draft model at a later load
+                    await self._node.in_thread(partial(write_atomically, self._path, msgspec.json.encode(were_off)))
+            await watch.changed()
 
     async def _copy_ahead(self, stored: StoredDrafts, instance: Instance) -> None:
         """Copy the draft model that this node's seat would run if it had the files."""
@@ -141,12 +174,21 @@ def _first_that_fits(query: PlanQuery, placement: Placement, drafts: Sequence[Mo
 
 
 def _with_best(
-    query: PlanQuery, plan: Plan, drafts: Sequence[ModelCard], least_pool_tokens: int, *, may_shift: bool
+    query: PlanQuery,
+    plan: Plan,
+    drafts: Sequence[ModelCard],
+    least_pool_tokens: int,
+    *,
+    may_shift: bool,
+    may_reload: bool,
 ) -> Plan:
     placement, topology = plan.placement, query.topology
     if not takes_auto_draft(placement, topology):
         return plan
-    loaded = {seat: _loaded(placement, seat, topology) for seat in (placement.leads[0], placement.leads[-1])}
+    loaded = {
+        seat: [] if may_reload else _loaded(placement, seat, topology)
+        for seat in (placement.leads[0], placement.leads[-1])
+    }
     kept = [auto for seat, autos in loaded.items() for auto in autos if auto and auto.seat_in(placement) == seat]
     possible = filter(None, (priced(query, placement, each) for each in drafts))
     new = [auto for auto in possible if not loaded[auto.seat_in(placement)] and arrives_in_time(query, plan, auto)]
