@@ -49,6 +49,7 @@ SECTIONS = {
     "streams": Section("streams --streams 1,4,8"),
     "prefix-cache": Section("prefix_cache --stages 2"),
     "speculative-decoding": Section("speculative_decoding --tokens 28"),
+    "sampled-speculation": Section("speculation", "--kinds prose --tokens 16"),
     "failover": Section("failover short"),
     "failover-long": Section("failover long", "--rounds 1 --words 200"),
     "failover-busy": Section("failover busy", "--rounds 1 --words 200"),

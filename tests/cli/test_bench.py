@@ -42,6 +42,8 @@ def saved(tmp_path: Path) -> tuple[str, str]:
         ["tiny", "--placement", "abcdef", "--compare", "abcdef", "fedcba"],
         ["../tiny"],
         ["tiny", "--speculation", "all", "--mesh"],
+        ["tiny", "--speculation", "all", "--temperature", "nan"],
+        ["tiny", "--temperature", "0.7"],
         ["tiny", "--speculation", "all", "--output", "1"],
         ["tiny", "--speculation", "all", "--output", "8,16"],
         [],

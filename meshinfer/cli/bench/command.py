@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -41,6 +42,9 @@ MESH_POINTS = (Point(2048, 32), Point(512, 32, 4))
 MAX_CONCURRENCY = 64
 """An agent's limit of concurrent requests."""
 _COUNTS = "COUNT[,COUNT…]"
+
+_USUAL_TEMPERATURE = 0.7
+"""Users sample, which lowers the acceptance rate."""
 
 
 def bench(
@@ -106,6 +110,10 @@ def bench(
             help="Compare plain and speculative decode on real text: prose, code, edit, or the prompt in a file. Can be repeated.",
         ),
     ] = None,
+    temperature: Annotated[
+        float | None,
+        typer.Option(min=0, max=10, help=f"For --speculation. 0 is greedy. Default: {_USUAL_TEMPERATURE}."),
+    ] = None,
 ) -> None:
     """Measure a model's prefill and decode speed, and compare it with the prediction.
 
@@ -124,6 +132,8 @@ def bench(
             "it cannot be combined with --prompt, --concurrency, --compare, --plot or --mesh",
             param_hint="--speculation",
         )
+    if temperature is not None and not (speculation and math.isfinite(temperature)):
+        raise typer.BadParameter("it takes a number, and needs --speculation", param_hint="--temperature")
     if speculation and (len(points) > 1 or any(each.output_tokens < 2 for each in points)):
         raise typer.BadParameter("--speculation takes one length, of at least 2", param_hint="--output")
 
@@ -150,7 +160,8 @@ def bench(
         update_selected(api, home)
         setup = _workbench(model, live, (api, home, api_key), engines)
         if speculation:
-            _compare_decoding(setup, speculation, points[0].output_tokens, repeats, save, as_json=as_json)
+            sampling = _USUAL_TEMPERATURE if temperature is None else temperature, seed or 0
+            _compare_decoding(setup, speculation, points[0].output_tokens, repeats, sampling, save, as_json=as_json)
             return
         measured = _measure(setup, points, repeats, seed, mesh=mesh)
     else:
@@ -230,14 +241,21 @@ def _measure(setup: _Setup, points: tuple[Point, ...], repeats: int, seed: int |
 
 
 def _compare_decoding(
-    setup: _Setup, names: Sequence[str], output_tokens: int, repeats: int, save: Path | None, *, as_json: bool
+    setup: _Setup,
+    names: Sequence[str],
+    output_tokens: int,
+    repeats: int,
+    sampling: tuple[float, int],
+    save: Path | None,
+    *,
+    as_json: bool,
 ) -> None:
     from meshinfer.cli.bench.speculation import compare_decoding, speculation_shown
     from meshinfer.cli.bench.texts import prompts_named
 
     prompts = prompts_named(names)
     with setup as (bench, (placement,)):
-        run = compare_decoding(bench, placement, prompts, output_tokens, repeats)
+        run = compare_decoding(bench, placement, prompts, output_tokens, repeats, *sampling)
     if save is not None:
         _write(save, asdict(run))
     if as_json:

@@ -1,6 +1,6 @@
 """`bench --speculation`: plain and speculative decode of the same prompts, on one instance.
 
-Decoding is greedy, so both should give the same text. A response ends at its end-of-sequence token: beyond it a model
+Both sides of a round have the same seed, so they should give the same text. A response ends at its end-of-sequence token: beyond it a model
 repeats itself, which would inflate the acceptance rate.
 """
 
@@ -51,10 +51,17 @@ class SpeculationRun:
     repeats: int
     prompts: tuple[PromptComparison, ...]
     version: str = __version__
+    temperature: float = 0.0
 
 
 def compare_decoding(
-    bench: Workbench, placement: Placement | None, prompts: Mapping[str, str], output_tokens: int, repeats: int
+    bench: Workbench,
+    placement: Placement | None,
+    prompts: Mapping[str, str],
+    output_tokens: int,
+    repeats: int,
+    temperature: float = 0.0,
+    seed: int = 0,
 ) -> SpeculationRun:
     """Raises MeshinferError if the model cannot be placed, a request fails, or a node is lost meanwhile."""
     agent = bench.agent.url, bench.agent.api_key
@@ -64,18 +71,20 @@ def compare_decoding(
     need = Need(1 if instances_of(*agent, bench.model) else len(longest) + output_tokens, 1)
     instance_id = bench.ready(need, placement)["instance_id"]
 
-    def ask(prompt_ids: list[int], tokens: int, *, speculates: bool) -> MeasuredAnswer:
+    def ask(prompt_ids: list[int], tokens: int, turn: int, *, speculates: bool) -> MeasuredAnswer:
         fields = {"prompt_ids": prompt_ids, "output_tokens": tokens, "guesses": speculates, "ignore_eos": False}
-        return complete(*agent, {"model": bench.model, **fields})
+        return complete(
+            *agent, {"model": bench.model, "temperature": temperature, "seed": (seed + turn) % 2**63, **fields}
+        )
 
     bench.tell("warming up …")
-    ask(longest, min(output_tokens, _WARM_UP_TOKENS), speculates=True)
+    ask(longest, min(output_tokens, _WARM_UP_TOKENS), 0, speculates=True)
     runs = {(name, speculates): list[MeasuredAnswer]() for name in prompts for speculates in (False, True)}
     for turn in range(repeats):
         for name, prompt_ids in token_ids.items():
             for speculates in (True, False) if turn % 2 else (False, True):
                 bench.tell(f"round {turn + 1} of {repeats}: {'speculative' if speculates else 'plain'} decode …")
-                answer = ask(prompt_ids, output_tokens, speculates=speculates)
+                answer = ask(prompt_ids, output_tokens, turn, speculates=speculates)
                 if len(answer.token_seconds) < 2:
                     raise BadInput(f"the response to {name} is too short to measure", do="choose another prompt")
                 runs[name, speculates].append(answer)
@@ -83,7 +92,8 @@ def compare_decoding(
         raise PeerLost(f"{bench.model} moved to other nodes during the measurement", do="measure again")
     instance = get(*agent, f"/instance/{instance_id}")
     compared = tuple(compare_answers(name, runs[name, False], runs[name, True]) for name in prompts)
-    return SpeculationRun(bench.model, instance["placement"], instance.get("speculation"), repeats, compared)
+    placed, report = instance["placement"], instance.get("speculation")
+    return SpeculationRun(bench.model, placed, report, repeats, compared, temperature=temperature)
 
 
 def _tokenized(bench: Workbench, text: str) -> list[int]:
@@ -112,7 +122,7 @@ def compare_answers(
         speedup=after.median / before.median,
         proposed=sum(answer.proposed for answer in speculative),
         accepted=sum(answer.accepted for answer in speculative),
-        texts_equal=len({answer.text for answer in (*plain, *speculative)}) == 1,
+        texts_equal=all(one.text == other.text for one, other in zip(plain, speculative, strict=False)),
     )
 
 
@@ -134,5 +144,7 @@ def speculation_shown(run: SpeculationRun) -> RenderableType:
     if not all(each.texts_equal for each in run.prompts):
         notes.append("Texts differ when rounding decides between two almost equally likely tokens.")
     rounds = f"median of {run.repeats} rounds" if run.repeats > 1 else "one round"
-    heading = Text.assemble((run.model_id, "bold"), f"  generated tokens/s, {rounds}")
+    heading = Text.assemble(
+        (run.model_id, "bold"), f"  generated tokens/s at temperature {run.temperature:g}, {rounds}"
+    )
     return Group(heading, table, *(Text(note, style="dim") for note in notes if note))
