@@ -205,6 +205,8 @@ class Form:
     channel: ChannelKind = DIRECT
     mixes_engines: bool = False
     """Whether the nodes differ in engines and devices. Only in simulations."""
+    drafter: Literal["", "model", "head"] = ""
+    """A stored draft model, or the model's MTP head. Only in simulations."""
 
 
 PIPELINE = Form("a pipeline")

@@ -16,6 +16,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import combinations
 from typing import Any, cast
 
@@ -24,6 +25,7 @@ import trio
 from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
+from meshinfer.planning.model_card import MtpCard, TensorBytes
 from meshinfer.planning.replicas import replica_node
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, with_experts
@@ -116,6 +118,13 @@ def play(
         model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
         others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
+        equip = with_mixed_engines if form.mixes_engines else lambda card: card
+        if form.drafter:
+            equip = partial(replace, speculates=True, uses_mtp=True)
+        if form.drafter == "head":
+            model = replace(model, mtp=MtpCard(TensorBytes(MIB // 8), 0))
+        elif form.drafter == "model":
+            others.append(model_card((MIB // 8,) * 2, model_id=ModelId("phantom/draft"), digest="d" * 48))
         cluster = Cluster(
             rng,
             memory_bytes=NODE_BYTES,
@@ -125,7 +134,7 @@ def play(
             others=others,
             mlx_channels=channels,
             settings={"node_wait_seconds": 10.0} if scenario.ends == "error" else {},  # no node returns
-            equip=with_mixed_engines if form.mixes_engines else lambda card: card,
+            equip=equip,
         )
         cluster.network.tell = tell
         async with cluster.running(scenario.nodes):

@@ -615,10 +615,12 @@ class Drafter(Protocol):
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         """At most that many draft tokens after `tokens`, ending before any of `stops`.
 
-        `sampling` says how the token after the given ones is sampled. Raises as `Sampler.sample` does.
+        `sampling` says how the token after the given ones is sampled. `goes_on` gets each draft token, and may end the draft
+        after it; a GPU has drafted all by then, and returns them. Raises as `Sampler.sample` does.
         """
         ...
 
@@ -640,6 +642,7 @@ class MtpHead(Protocol):
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         """As `Drafter.propose`. The last of `tokens` was sampled in the step that it has followed last."""
         ...

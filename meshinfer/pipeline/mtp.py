@@ -6,7 +6,8 @@ The head needs the final hidden states, so it runs on the last stage. Its draft 
          ▲                                                                            │
          └──────────── acknowledgement: sampled tokens, next draft tokens ────────────┘
 
-The first stage chooses their number from measured times, as for a draft model (`pipeline.draft_length`).
+The first stage chooses their number from measured times, as for a draft model (`pipeline.draft_length`). It
+verifies as many as their confidences justify.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import MtpHead, SampleInput
+from meshinfer.engine.interface import MtpHead, Sample, SampleInput
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.pending_steps import PendingStep
-from meshinfer.pipeline.speculative import DraftSource, forgetting_on_error
+from meshinfer.pipeline.speculative import DraftSource, check_draft, confidence_of, forgetting_on_error
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
@@ -40,6 +41,8 @@ class HeadDrafting(DraftSource):
         self._session = 0
         self._proposed: Sequence[int] = ()
         """Draft tokens that follow the session's latest token."""
+        self._confidences: Sequence[float] = ()
+        """Of each of them. Empty from a last stage of an earlier release."""
         self._is_in_flight = False
         """The session's step in flight has draft tokens of the head."""
 
@@ -48,23 +51,24 @@ class HeadDrafting(DraftSource):
         return self._length.is_pausing
 
     def speedup(self) -> float:
-        return self._length.speedup(len(self._proposed))
+        return self._length.speedup(len(self._proposed), self._confidences)
 
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
         ((session, position, count),) = control.rows
         if session != self._session:
             self._session, self._proposed, self._is_in_flight = session, (), False
+            self._confidences = ()
             self._length.begin()
         if control.recalls or known_tokens - (position + count) >= MTP_WINDOW_TOKENS // 2:
             return control
         wanted = self._length.next(known_tokens) if control.samples else 0
-        return replace(control, feeds_head=True, wanted_drafts=wanted)
+        return replace(control, feeds_head=True, wanted_drafts=self._length.limit(wanted, stops_early=False))
 
     def guess(self, session: int, record: OpenSession | None = None, tokens: Sequence[int] = ()) -> Sequence[int]:
         del record, tokens
         drafted = self._proposed if session == self._session else ()
         self._is_in_flight = bool(drafted)
-        return drafted
+        return drafted[: self._length.worth_verifying(self._confidences)] if self._confidences else drafted
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
         self.answered(step.control, answer, seconds, after_rollback=after_rollback)
@@ -87,8 +91,11 @@ class HeadDrafting(DraftSource):
             return
         verified = control.rows[0][2] - 1
         if self._is_in_flight and verified and not self.is_pausing:  # a pause has reset the acceptance rate
-            self._length.checked(verified, len(answer.tokens) - 1)
-        self._proposed, self._is_in_flight = drafted, False
+            if self._confidences:
+                check_draft(self._length, self._proposed, self._confidences, answer)
+            else:
+                self._length.checked(verified, len(answer.tokens) - 1)
+        self._proposed, self._confidences, self._is_in_flight = drafted, answer.draft_confidences[: len(drafted)], False
         if drafted:
             self._length.drafted(len(drafted), answer.draft_seconds)
         elif control.wanted_drafts:  # as a rejection, so that a head that fails is paused
@@ -119,13 +126,20 @@ def _drafted_by(
     if not (control.wanted_drafts and answer.tokens) or (start := last_stage.start_of(session)) is None:
         return answer
     tokens = [*text[: position + len(answer.tokens)], answer.tokens[-1].token_id]
-    sampling, prompt_tokens = replace(start.sampling, top_logprobs=-1), start.prompt_tokens - start.emitted
+    sampling, prompt_tokens = replace(start.sampling, top_logprobs=0), start.prompt_tokens - start.emitted
     most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - len(tokens) - 1)
 
     def how(known: Sequence[int]) -> SampleInput:
         """With the random numbers that the model will use, which raises the acceptance rate."""
         return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
 
-    drafted = head.propose(tokens, most, how, start.stop_token_ids) if most > 0 else []
+    confidences: list[float] = []
+
+    def goes_on(sample: Sample) -> bool:
+        confidences.append(confidence_of(sample))
+        return True  # only the first stage knows what they are worth
+
+    drafted = head.propose(tokens, most, how, start.stop_token_ids, goes_on) if most > 0 else []
     last_stage.head_proposed(session, tuple(drafted))
-    return replace(answer, draft_tokens=tuple(drafted), draft_seconds=time.perf_counter() - began)
+    seconds = time.perf_counter() - began
+    return replace(answer, draft_tokens=tuple(drafted), draft_seconds=seconds, draft_confidences=tuple(confidences))

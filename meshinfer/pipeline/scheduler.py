@@ -275,6 +275,8 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
+        if self.drafts.lacks_own_token and (only := self._only_text()):
+            return PrefillDraft(*only)
         # While prompt lookup drafts, the draft model need not catch up.
         is_verifying = any(pending.control.has_draft_tokens for pending in self._pending)
         if not is_verifying and (only := self._only_text()) and self.drafts.is_behind(*only):
@@ -477,7 +479,12 @@ def _draft_source(load: LoadSeat, stepper: PipelineStage, times: StepTimes) -> D
     if load.placement.mtp:
         return HeadDrafting(stepper.vocab_size, times)
     return (
-        Drafting(stepper.draft, is_alone=len(load.placement.stages) == 1, times=times)
+        Drafting(
+            stepper.draft,
+            is_alone=len(load.placement.stages) == 1,
+            times=times,
+            stops_early=not stepper.sampler.waits_for_device,
+        )
         if stepper.draft
         else DraftSource()
     )

@@ -10,6 +10,7 @@ are drafted by prompt lookup.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -18,9 +19,10 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.interface import Drafter, MtpHead, SampleInput
+from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.pending_steps import PendingStep
+from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.wire.records import OpenSession
@@ -58,6 +60,17 @@ def forgetting_on_error(drafter: Drafter | MtpHead) -> Generator[None]:
         drafter.forget()
 
 
+def confidence_of(sample: Sample) -> float:
+    """The probability that the drafter gives its token."""
+    return math.exp(min(sample.logprob or 0.0, 0.0))
+
+
+def check_draft(length: DraftLength, drafted: Sequence[int], confidences: Sequence[float], answer: StepAnswer) -> None:
+    """Record a draft's outcome. The last sampled token also shows whether the first unverified one was right."""
+    sampled = [each.token_id for each in answer.tokens]
+    length.checked(min(len(drafted), len(sampled)), shared_length(list(drafted), sampled), confidences)
+
+
 class DraftSource:
     """What the scheduler needs of a model that drafts tokens. This base class stands for an instance without one."""
 
@@ -66,6 +79,11 @@ class DraftSource:
     @property
     def is_pausing(self) -> bool:
         """Whether the source has stopped drafting for a while, because that was not faster."""
+        return False
+
+    @property
+    def lacks_own_token(self) -> bool:
+        """Whether `read` has a draft token in flight to run. If all are accepted, the next draft then begins sooner."""
         return False
 
     def speedup(self) -> float:
@@ -106,26 +124,35 @@ class Drafting(DraftSource):
     """The draft model of an instance, and the session that it follows.
 
     `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
-    `times`: as for `DraftLength`.
+    `times`, `stops_early`: as for `DraftLength`.
     """
 
     has_model = True
 
-    def __init__(self, draft: Drafter, *, is_alone: bool, times: StepTimes | None = None) -> None:
+    def __init__(
+        self, draft: Drafter, *, is_alone: bool, times: StepTimes | None = None, stops_early: bool = True
+    ) -> None:
         draft.forget()
-        self._draft, self._is_alone = draft, is_alone
+        self._draft, self._is_alone, self._stops_early = draft, is_alone, stops_early
         self._length = DraftLength(times)
         self._session = 0
         self._chunk_tokens = READ_TOKENS
         """Number of tokens that it prefills at once now."""
-        self._in_flight = 0
-        """Number of its draft tokens in the step in flight."""
+        self._in_flight: Sequence[int] = ()
+        """Its draft for the step in flight, including tokens that were not worth verifying."""
+        self._confidences: list[float] = []
+        self._unread: Sequence[int] = ()
+        """The window and that draft, while the draft model has not run the last token."""
         self._skipped = 0
         """Number of tokens between the attention sinks and the rest of the window."""
 
     @property
     def is_pausing(self) -> bool:
         return self._length.is_pausing
+
+    @property
+    def lacks_own_token(self) -> bool:
+        return bool(self._unread)
 
     def speedup(self) -> float:
         return self._length.speedup()
@@ -139,6 +166,10 @@ class Drafting(DraftSource):
         )
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
+        if unread := self._unread:
+            self._unread = ()
+            self._guarded(lambda: self._draft.uncached(unread) and self._draft.prefill(unread, 1), None)
+            return True
         return self.is_behind(session, tokens) and self._guarded(lambda: self._prefill(tokens), False)
 
     def _prefill(self, tokens: Sequence[int]) -> bool:
@@ -169,34 +200,45 @@ class Drafting(DraftSource):
             return ()
         if most == 1 and behind > 1:  # catch up untimed, or the first draft after a pause would seem slow
             self._draft.prefill(window, behind)
-        sampling = replace(record.sampling, top_logprobs=-1)
+        sampling = replace(record.sampling, top_logprobs=0)
         prompt_tokens = len(record.token_ids) - record.emitted - self._skipped
 
         def how(known: Sequence[int]) -> SampleInput:
             return SampleInput(sampling, len(known) - prompt_tokens, known, max(0, prompt_tokens))
 
-        began = time.perf_counter()
-        drafted = self._draft.propose(window, min(most, left - 1), how, record.stop_token_ids)
-        if drafted:
-            self._length.drafted(len(drafted), time.perf_counter() - began)
-        self._in_flight = len(drafted)
-        return drafted
+        def goes_on(sample: Sample) -> bool:
+            self._confidences.append(confidence_of(sample))
+            return self._length.goes_on(self._confidences)
+
+        most = min(self._length.limit(most, stops_early=self._stops_early), left - 1)
+        began, self._confidences = time.perf_counter(), []
+        self._in_flight = drafted = self._draft.propose(window, most, how, record.stop_token_ids, goes_on)
+        if not drafted:
+            return ()
+        self._length.drafted(len(drafted), time.perf_counter() - began)
+        count = self._length.worth_verifying(self._confidences) if self._confidences else len(drafted)
+        if count == len(drafted) and most > 1 and not self._is_alone:  # for one token, llama.cpp saves no state
+            self._unread = [*window, *drafted]
+        return drafted[:count]
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
         self._follow(session)
         if self._length.is_paused(len(tokens)):
             return False
-        return self._in_flight > 0 or self._guarded(lambda: self._slide(tokens), False)
+        return bool(self._in_flight) or self._guarded(lambda: self._slide(tokens), False)
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
         if step.is_decode:
+            if self._in_flight and step.control.rows[0][0] == self._session:
+                check_draft(self._length, self._in_flight, self._confidences, answer)
+            self._in_flight = ()
             self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
 
     def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""
         if self._in_flight:
-            self._length.checked(guesses, right)
-            self._in_flight = 0
+            self._length.checked(guesses, right, self._confidences)
+        self._in_flight = self._unread = ()
         if seconds is not None:
             self._length.step_took(guesses, seconds, after_rollback)
 
@@ -222,6 +264,6 @@ class Drafting(DraftSource):
 
     def _follow(self, session: int) -> None:
         if session != self._session:
-            self._session, self._skipped = session, 0
+            self._session, self._skipped, self._unread = session, 0, ()
             self._draft.forget()
             self._length.begin()

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 MOST_GUESSED = 15
 """The longest draft. With the next token this is a step of 16, which takes a CPU four times as long as a plain one."""
 LEAST_GAIN = 1.08
-"""Speculation has to promise this much more speed, because the estimates vary."""
+"""Speculation has to promise this much more speed before it starts, because the estimates vary."""
 LEAST_MEASURED = 2
 """Number of plain steps that are measured before a model drafts."""
 _RETURN_STEPS = 2
@@ -93,7 +93,9 @@ class StepTimes:
         """What draft tokens add to the time of a step, with this expected number of rollbacks."""
         return (self.plain_seconds or 0.0) * (self.cost(draft_tokens, rollbacks) - 1)
 
-    def best_length(self, acceptance: Sequence[float], each: float = 0.0, once: float = 0.0) -> tuple[int, float]:
+    def best_length(
+        self, acceptance: Sequence[float], each: float = 0.0, once: float = 0.0, least_gain: float = LEAST_GAIN
+    ) -> tuple[int, float]:
         """The fastest number of draft tokens and its speedup; (0, 1) if none pays.
 
         `acceptance` has each token's probability, given that those before it are accepted. A draft has further costs, in plain
@@ -104,7 +106,7 @@ class StepTimes:
             reached *= probability
             tokens += reached
             speedup = tokens / (self.cost(count, 1 - reached) + count * each + once)
-            if speedup > max(best[1], LEAST_GAIN):
+            if speedup > max(best[1], least_gain):
                 best = count, speedup
         return best
 

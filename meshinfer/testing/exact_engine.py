@@ -181,6 +181,7 @@ class _Drafter:
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         sequence = list(tokens)
         assert max(sequence) < FIRST_IMAGE_ID, "a drafter gets image ids"
@@ -190,6 +191,8 @@ class _Drafter:
             if token in stops:
                 break
             sequence.append(token)
+            if not goes_on(Sample(token, -(token % 4) / 4)):
+                break
         return sequence[len(tokens) :]
 
 
@@ -205,9 +208,10 @@ class _Head(_Drafter):
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         assert self.uncached(tokens[:-1]) == 0, "the head lacks hidden states"
-        return super().propose(tokens, most, sampling, stops)
+        return super().propose(tokens, most, sampling, stops, goes_on)
 
 
 class ExactStage(PipelineStage):

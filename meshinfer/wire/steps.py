@@ -229,3 +229,5 @@ class StepAnswer:
     """What the MTP head expects after `tokens`."""
     draft_seconds: Annotated[float, finite(0)] = 0.0
     """Time that it took for them."""
+    draft_confidences: Annotated[tuple[Annotated[float, finite(0)], ...], sized(0, MAX_DRAFTS)] = ()
+    """The probability that the head gives each of them. Earlier releases send none."""

@@ -90,3 +90,42 @@ def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(look
     assert (length.next(0), length.is_pausing) == (0, True)
     times.observe(lookup_runs, 1.0 + 2 * lookup_runs, after_rollback=False)
     assert (length.next(1000), times.cost(1, 0) > 2) == (not lookup_runs, lookup_runs)
+
+
+def warmed_up(cost: Callable[[int], float], acceptance: float, confidence: float | None = None) -> DraftLength:
+    length, rng = DraftLength(), random.Random(0)
+    for step in range(300):
+        count = step % 4
+        length.step_took(count, cost(count))
+        if count:
+            length.drafted(count, 0.1 * count)
+            accepted = next((n for n in range(count) if rng.random() >= acceptance), count)
+            length.checked(count, accepted, [] if confidence is None else [confidence] * count)
+    return length
+
+
+def test_a_draft_ends_where_its_confidence_falls():
+    length = warmed_up(lambda count: 1 + 0.2 * count, 0.7, 0.6)
+    assert length.limit(2, stops_early=True) == MOST_DRAFTED
+    assert length.limit(2, stops_early=False) == 3
+    assert length.goes_on([0.99, 0.99])
+    assert not length.goes_on([0.99, 0.1])
+    assert length.worth_verifying([0.99, 0.99, 0.1, 0.99]) in {2, 3}
+    assert length.worth_verifying([0.99, 0.3, 0.1, 0.99]) <= 2
+    assert length.worth_verifying([0.01, 0.01]) == 1
+
+
+def test_a_drafter_that_is_right_despite_low_confidence_gets_long_drafts():
+    length = warmed_up(dense, 0.97, 0.05)
+    assert length.goes_on([0.05] * 2)
+    assert length.worth_verifying([0.05] * 3) == 3
+
+
+def test_without_confidences_the_length_is_fixed():
+    assert warmed_up(dense, 0.7).limit(2, stops_early=True) == 2
+
+
+def test_a_small_gain_is_enough_to_continue():
+    times = StepTimes()
+    assert times.best_length([0.22]) == (0, 1.0)
+    assert times.best_length([0.22], least_gain=1.0)[0] == 1

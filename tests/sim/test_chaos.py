@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 from itertools import pairwise
+from typing import Any, Literal
 
 import pytest
 import trio
@@ -15,6 +17,7 @@ import trio.testing
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.placement.repairs import REPAIR_SECONDS
+from meshinfer.testing import exact_engine
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations
 from meshinfer.testing.witness import NODE_BYTES, SPEED, read_node
@@ -142,6 +145,25 @@ def test_every_promise_holds(scenario: Scenario) -> None:
     for seed in range(SEEDS):
         outcome = play(scenario, seed)
         assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+@pytest.mark.parametrize("name", ["kill first at token k", "kill runner of middle at token k", "stop middle for 10 s"])
+@pytest.mark.parametrize("drafter", ["model", "head"])
+@pytest.mark.parametrize("clients", [1, 3])
+def test_speculation_keeps_the_promises(
+    name: str, drafter: Literal["model", "head"], clients: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Faults hit steps with draft tokens, of which every fourth is wrong."""
+    propose, drafts = exact_engine._Drafter.propose, list[list[int]]()
+
+    def often_wrong(*terms: Any) -> list[int]:
+        drafts.append([token if token % 4 else token ^ 1 for token in propose(*terms)])
+        return drafts[-1]
+
+    monkeypatch.setattr(exact_engine._Drafter, "propose", often_wrong)
+    outcome = play(replace(BY_NAME[name], clients=clients), 0, form=Form("a pipeline that speculates", drafter=drafter))
+    assert outcome.violations == (), "\n".join(outcome.violations)
+    assert any(drafts) or clients > 1
 
 
 GAPS = {scenario.name: scenario for scenario in gap_scenarios()}

@@ -12,7 +12,7 @@ from dataclasses import replace
 import numpy as np
 
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import Array, SampleInput
+from meshinfer.engine.interface import Array, Sample, SampleInput
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import lc
@@ -86,6 +86,7 @@ class LlamaDraftModel:
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         known, new = list(tokens), tokens[len(self._cached) :]
         self._saved = None
@@ -98,6 +99,8 @@ class LlamaDraftModel:
                 break
             new = [sample.token_id]
             known += new
+            if not goes_on(sample):
+                break
         return known[len(tokens) :]
 
     def _cells(self, context_tokens: int) -> int:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface import Sample, SampleInput
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.mtp_context import MtpContext
 from meshinfer.pipeline.prefix_cache import shared_length
@@ -85,6 +85,7 @@ class LlamaMtpHead:
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         known, last = list(tokens), len(tokens) - 2 - self._start
         if not len(self._entries) <= last < len(self._tokens):
@@ -99,6 +100,8 @@ class LlamaMtpHead:
             if sample.token_id in stops:
                 break
             known.append(sample.token_id)
+            if not goes_on(sample):
+                break
         self._context.truncate(len(self._entries))
         return known[len(tokens) :]
 

@@ -98,6 +98,11 @@ class CapturedCaches:
         for cursor in self._cursors:
             cursor.advance()
 
+    def rewind(self, tokens: int) -> None:
+        """Drop the latest tokens. Only for caches without a window or a state."""
+        for cursor in self._cursors:
+            cursor.move(-tokens)
+
 
 class _Cursor:
     """The position of caches of keys and values that advance together.
@@ -150,9 +155,13 @@ class _Cursor:
 
     def advance(self) -> None:
         self._has_wrapped = self._wraps
-        self._end, self._length = self._slot + 1, self._length + 1
-        self._offset += 1
+        self._end = self._slot
         self._padding -= self._has_wrapped
+        self.move(1)
+
+    def move(self, tokens: int) -> None:
+        self._end, self._length = self._end + tokens, self._length + tokens
+        self._offset += tokens
         offset, padding = mx.array(self._offset), mx.array(self._padding)
         # mlx-lm has no method that only advances.
         for own in self.caches:

@@ -86,6 +86,12 @@ class CapturedSteps:
                 return None
         return step.results()
 
+    def rewind(self, batch: int, tokens: int) -> bool:
+        """Drop the latest tokens of a batch without windows or states. False if it has no captured step, which would do that."""
+        if step := self._steps.get(batch):
+            step.caches.rewind(tokens)
+        return step is not None
+
     def drop(self, batch: int) -> None:
         """Call this before another kind of step runs on a batch."""
         self._steps.pop(batch, None)
@@ -108,7 +114,7 @@ class _CapturedStep:
         has_results: bool,
     ) -> None:
         self._has_logits = stage.is_last and has_results
-        self._caches = caches
+        self.caches = caches
         caches.unshare()
         given = [mx.array(_numbers(array)) for array in (tokens, *carried)]
         self._inputs = [np.asarray(array) for array in given]
@@ -134,16 +140,16 @@ class _CapturedStep:
 
     @property
     def can_run(self) -> bool:
-        return not self._caches.is_full and self._count_holders() == self._holders
+        return not self.caches.is_full and self._count_holders() == self._holders
 
     def _count_holders(self) -> tuple[int, int]:
-        return self._graph.count_holders(), self._caches.count_references()
+        return self._graph.count_holders(), self.caches.count_references()
 
     def run(self, tokens: mx.array, carried: Sequence[mx.array]) -> None:
         for memory, array in zip(self._inputs, (tokens, *carried), strict=True):
             memory[...] = _numbers(array)
         self._graph.run()
-        self._caches.advance()
+        self.caches.advance()
 
     def results(self) -> Any:
         """Copies, because a channel may still be sending them during the next step."""

@@ -17,16 +17,28 @@ from itertools import takewhile
 from typing import Any
 
 import mlx.core as mx
-from mlx_lm.models.cache import KVCache
+from mlx_lm.models.cache import BatchKVCache, KVCache
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.interface import SampleInput, needs_history
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.cache_parts import parts_of
+from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.topology.kv_format import KvFormat
+
+_PLAIN = KVCache, BatchKVCache
+_MOST_SINGLE_STEPS = 3
+"""So many tokens run as captured steps. One step for all would build a graph, and the next ones would capture again."""
+
+
+def shown_to(goes_on: Callable[[Sample], bool], drafted: Sequence[Sample]) -> list[int]:
+    """The ids of a draft that is complete already."""
+    for sample in drafted:
+        goes_on(sample)
+    return [each.token_id for each in drafted]
 
 
 class DraftModel:
@@ -46,7 +58,12 @@ class DraftModel:
         self._context_tokens = self._longest_tokens = context_tokens
         self._cached: list[int] = []
         """The tokens in its caches."""
-        self._caches = self._stage.make_cache()
+        self._captured = CapturedSteps(self._stage)
+        """On a CPU, building the graph takes as long as reading a small model's weights."""
+        is_plain = all(type(cache) is KVCache for cache in self._stage.make_cache())
+        if self._is_on_gpu or not (is_plain and self._stage.structure.batches):
+            self._captured.disable()
+        self._caches = self._new_caches()
         self._saved: list[tuple[Any, dict[str, Any]]] = []
         """Each cache that cannot be truncated, with its attributes after `_saved_length` tokens."""
         self._saved_length = 0
@@ -63,7 +80,8 @@ class DraftModel:
 
     def forget(self) -> None:
         """Free the caches. Call this before another session is followed."""
-        self._cached, self._caches = [], self._stage.make_cache()
+        self._captured.clear()
+        self._cached, self._caches = [], self._new_caches()
         self._saved, self._saved_length = [], 0
 
     def uncached(self, tokens: Sequence[int]) -> int:
@@ -88,6 +106,7 @@ class DraftModel:
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         """Draft what follows `tokens`, of which some must be uncached: at most that many tokens, and none from one of `stops` on.
 
@@ -99,7 +118,7 @@ class DraftModel:
         known, new = list(tokens), tokens[len(self._cached) :]
         self._saved = []
         if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
-            return self._propose_at_once(known, most, first, stops)
+            return shown_to(goes_on, self._propose_at_once(known, most, first, stops))
         while len(known) < len(tokens) + most:
             logits = self._run(new, gives_logits=True)
             if len(known) == len(tokens):
@@ -109,9 +128,11 @@ class DraftModel:
                 break
             new = [sample.token_id]
             known += new
+            if not goes_on(sample):
+                break
         return known[len(tokens) :]
 
-    def _propose_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[int]:
+    def _propose_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[Sample]:
         """As `propose`, with one wait for the GPU: each step takes the token of the one before from the device."""
         ids = mx.array(known[len(self._cached) :], mx.int32)
         steps: list[SubmittedSamples] = []
@@ -122,26 +143,30 @@ class DraftModel:
                     self._save(len(known))
                 steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
                 ids = steps[-1].tokens
-            drafted = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
+            drafted = [step.read()[0] for step in reversed(steps)][::-1]  # the last one waits for all
         except MeshinferError:
             self.forget()
             raise
-        self._cached = known + drafted[:-1]
-        drafted = list(takewhile(lambda token: token not in stops, drafted))
-        self.uncached(known + drafted)
+        self._cached = known + [each.token_id for each in drafted[:-1]]
+        drafted = list(takewhile(lambda each: each.token_id not in stops, drafted))
+        self.uncached(known + [each.token_id for each in drafted])
         return drafted
+
+    def _new_caches(self) -> list[Any]:
+        caches = self._stage.make_cache()
+        return [BatchKVCache([0]) for _ in caches] if self._captured.can_capture(1) else caches
 
     def _parts(self) -> list[Any]:
         return [part for cache in self._caches for part in parts_of(cache)]
 
     def _save(self, length: int) -> None:
         """The copies share their memory with the caches until these change."""
-        self._saved = [(part, copy.deepcopy(vars(part))) for part in self._parts() if type(part) is not KVCache]
+        self._saved = [(part, copy.deepcopy(vars(part))) for part in self._parts() if type(part) not in _PLAIN]
         self._saved_length = length
 
     def _roll_back(self, length: int) -> None:
         """Keep at most `length` tokens."""
-        plain = [part for part in self._parts() if type(part) is KVCache]
+        plain = [part for part in self._parts() if type(part) in _PLAIN]
         if len(plain) < len(self._parts()):
             if not self._saved or length < self._saved_length:
                 self.forget()
@@ -149,11 +174,24 @@ class DraftModel:
             for part, attributes in self._saved:
                 vars(part).update(attributes)
             length, self._saved = self._saved_length, []
-        for part in plain:
-            part.trim(len(self._cached) - length)
+        if not self._captured.rewind(0, len(self._cached) - length):
+            for part in plain:
+                part.trim(len(self._cached) - length)
         del self._cached[length:]
 
     def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
+        if not (self._captured.can_capture(1) and 0 < len(tokens) <= _MOST_SINGLE_STEPS):
+            self._captured.drop(0)
+            return self._evaluate(tokens, gives_logits=gives_logits)
+        logits = None
+        for token in tokens:
+            if (logits := self._captured.run(0, mx.array([[token]], mx.int32), (), self._caches)) is None:
+                logits = self._evaluate([token], gives_logits=gives_logits)
+            else:
+                self._cached.append(token)
+        return logits
+
+    def _evaluate(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
         outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)
         last = outputs[:, -1, :] if gives_logits else ()  # what is not evaluated is not computed
         evaluate = mx.async_eval if self._is_on_gpu and gives_logits else mx.eval  # sampling waits for the logits

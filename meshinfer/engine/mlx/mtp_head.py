@@ -22,8 +22,10 @@ from mlx import nn
 from mlx_lm.models.cache import trim_prompt_cache
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.interface import SampleInput, needs_history
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.draft_model import shown_to
+from meshinfer.engine.mlx.draft_vocabulary import DraftVocabulary
 from meshinfer.engine.mlx.loader import LoadedSeat, LoadObserver, parameters_of
 from meshinfer.engine.mlx.memory import wire_weights
 from meshinfer.engine.mlx.mtp_layers import MODEL_ERRORS, HeadLayers, ModelParts, embedding_tensors, open_head
@@ -50,6 +52,7 @@ class MlxMtpHead:
         self._layers, self._vocab_size = layers, vocab_size
         self._model = ModelParts.of(stage.model)
         self._width = self._model.width
+        self._vocabulary = DraftVocabulary(self._model)
         self._normed: mx.array | None = None
         """The final norm's latest output, lazy."""
         self._latest: mx.array | None = None
@@ -128,6 +131,7 @@ class MlxMtpHead:
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
     ) -> list[int]:
         count = len(tokens) - 1 - self._start
         if not len(self._entries) < count <= len(self._tokens):
@@ -139,31 +143,44 @@ class MlxMtpHead:
         if count - len(self._entries) > 1:  # their outputs are not needed, so only their keys and values are computed
             self._compute(own, count - 1)
         try:
-            drafted = self._draft(list(tokens), self._compute(own, count), most, sampling)
+            return self._draft(list(tokens), self._compute(own, count), most, sampling, stops, goes_on)
         finally:
             self._truncate(count, count)
-        return list(takewhile(lambda token: token not in stops, drafted))
 
     def _draft(
-        self, known: list[int], hidden: mx.array, most: int, sampling: Callable[[Sequence[int]], SampleInput]
+        self,
+        known: list[int],
+        hidden: mx.array,
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int],
+        goes_on: Callable[[Sample], bool],
     ) -> list[int]:
         """Sample from the head's output `hidden`, and then from its outputs for these samples."""
         waits_once = uses_gpu_path() and not needs_history(sampling(known).sampling)
         submitted: list[SubmittedSamples] = []
-        ids = mx.array(known[-1:])
+        ids, first, logits_of = mx.array(known[-1:]), len(known), self._vocabulary.head_for(known)
         for index in range(most):
             if index:
                 hidden = self._run(ids[None], hidden)
                 self._entries.append(known[-1])
-            logits, inputs = self._model.logits(hidden[:, -1]), [sampling(known)]
+            logits, inputs = logits_of(hidden[:, -1]), [sampling(known)]
             if waits_once:
                 submitted.append(SubmittedSamples(logits, inputs, self._vocab_size))
                 ids = submitted[-1].tokens
                 known.append(0)  # without penalties, only their number matters
-            else:
-                known.append(sample_tokens(logits, inputs, self._vocab_size)[0].token_id)
-                ids = mx.array(known[-1:])
-        return [step.read()[0].token_id for step in reversed(submitted)][::-1] or known[-most:]
+                continue
+            (sample,) = sample_tokens(logits, inputs, self._vocab_size)
+            if sample.token_id in stops:
+                break
+            known.append(sample.token_id)
+            if not goes_on(sample):
+                break
+            ids = mx.array(known[-1:])
+        if not waits_once:
+            return known[first:]
+        drafted = [step.read()[0] for step in reversed(submitted)][::-1]
+        return shown_to(goes_on, list(takewhile(lambda each: each.token_id not in stops, drafted)))
 
     def _append(self, tokens: Sequence[int], hidden: mx.array) -> None:
         if self._hidden is None:

@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 from mlx import nn
 
+from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph, has_captures
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.pipeline import speculative as drafting
 from meshinfer.pipeline.draft_length import DraftLength
@@ -89,11 +92,11 @@ def test_it_sees_a_window_of_a_long_text(sampling: Sampling, monkeypatch: pytest
     (answer,) = FragilePipeline("llama").run([record])
     text, lengths, propose = [*record.token_ids, *answer], [], DraftModel.propose
 
-    def watched(self: DraftModel, window: list[int], most: int, how: Any, stops: Any) -> list[int]:
+    def watched(self: DraftModel, window: list[int], most: int, how: Any, *ends: Any) -> list[int]:
         end = 100 + how(window).index  # the index gives the model's random numbers
         assert window == text[:4] + text[end - len(window) + 4 : end]
         lengths.append(len(window) + most)
-        return propose(self, window, most, how, stops)
+        return propose(self, window, most, how, *ends)
 
     monkeypatch.setattr(DraftModel, "propose", watched)
     assert drafted_by(sharp_model("llama")).run([record]) == [answer]
@@ -110,3 +113,23 @@ def test_runners_load_the_draft_model(tmp_path: Path):
         assert origin.ids(record) == plain_greedy(model, PROMPT, 40)
     finally:
         pipeline.close()
+
+
+def test_captured_steps_draft_as_usual_ones_after_rejections_and_prefills(monkeypatch: pytest.MonkeyPatch):
+    model, replayed = sharp_model("llama"), []
+    captured, usual = (
+        DraftModel(LoadedSeat(Stage(model, 0, len(model.layers)), "llama", VOCABULARY, 0), 999, VOCABULARY)
+        for _ in range(2)
+    )
+    run = CapturedGraph.run
+    monkeypatch.setattr(CapturedGraph, "run", lambda graph: replayed.append(run(graph)))
+    usual._captured.disable()
+    rng, text = random.Random(0), list(PROMPT)
+    while len(text) < 300:  # beyond the caches' first size
+        drafts = []
+        for draft in (captured, usual):
+            draft.uncached(text[:-1])
+            drafts.append(draft.propose(text, 4, lambda known: SampleInput(SEEDED, len(known), known)))
+        assert drafts[0] == drafts[1]
+        text += [*drafts[0][: rng.randrange(5)], *rng.choices(range(VOCABULARY), k=rng.choice((1, 1, 1, 2, 9)))]
+    assert bool(replayed) == (has_captures() and not uses_gpu_path())

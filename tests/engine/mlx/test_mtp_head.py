@@ -123,10 +123,10 @@ def test_a_head_is_fed_as_in_training(name: str, window: int, tmp_path: Path, mo
     head: Any = pipeline.stages[-1].mtp
     propose, starts = head.propose, list[int]()
 
-    def checked(tokens: Sequence[int], most: int, how: Callable[[Sequence[int]], SampleInput], stops: Any) -> list[int]:
+    def checked(tokens: Sequence[int], most: int, how: Callable[[Sequence[int]], SampleInput], *ends: Any) -> list[int]:
         starts.append(head._start)
         assert min(window // 2, len(tokens) - 1) <= len(tokens) - 1 - head._start + most <= window + most
-        drafted = propose(tokens, most, how, stops)
+        drafted = propose(tokens, most, how, *ends)
         assert drafted == drafts_as_trained(directory, tokens, head._start, most)
         return drafted
 
