@@ -118,9 +118,7 @@ def play(
         model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
         others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
-        equip = with_mixed_engines if form.mixes_engines else lambda card: card
-        if form.drafter:
-            equip = partial(replace, speculates=True, uses_mtp=True)
+        equip = partial(replace, speculates=True, uses_mtp=True) if form.drafter else replace
         if form.drafter == "head":
             model = replace(model, mtp=MtpCard(TensorBytes(MIB // 8), 0))
         elif form.drafter == "model":
@@ -134,7 +132,7 @@ def play(
             others=others,
             mlx_channels=channels,
             settings={"node_wait_seconds": 10.0} if scenario.ends == "error" else {},  # no node returns
-            equip=equip,
+            equip=with_mixed_engines if form.mixes_engines else equip,
         )
         cluster.network.tell = tell
         async with cluster.running(scenario.nodes):
@@ -255,7 +253,7 @@ class _Run:
         is_left = any((fault.deed, fault.part) == ("kill", "origin") for fault in self.scenario.faults)
         first = LONG_TOKENS if is_left or self.scenario.outlasts else TOKENS
         second = LONG_TOKENS if self.scenario.outlasts else TOKENS
-        counts = (second, 5, *(TOKENS,) * (self.scenario.clients - 3))
+        counts = (second, 5, *(TOKENS,) * (self.scenario.clients - 3))[: self.scenario.clients - 1]
         return (self.origin, first), *((self.rng.choice(others), count) for count in counts)
 
     def _live(self) -> list[SimNode]:

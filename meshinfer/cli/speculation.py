@@ -38,7 +38,7 @@ def drafts_text(instance: Any) -> str:
     return printable(f"{both}; {why}" if why else both)
 
 
-def drafts_advice(instance: Any, held: Collection[str] = ()) -> str:
+def drafts_advice(instance: Any, held: Collection[str] | None = None) -> str:
     """What would add a missing source of draft tokens, if the mesh has the `held` models. Empty if there is nothing to do."""
     if not (report := instance.get("speculation")):
         return ""
@@ -48,11 +48,13 @@ def drafts_advice(instance: Any, held: Collection[str] = ()) -> str:
         return "The log of the node with the first layers has the draft model's error."
     if len(report["sources"]) != 1:
         return ""
+    if held is None:
+        return "`meshinfer status` says what would add a drafter."
     model_id = instance["placement"]["model_id"]
     if not (wanted := pull_for_drafts(model_id)):
         return "For faster decode, pull a model of the same family with at most an eighth of the active weights."
     if wanted != companion_of(model_id):
-        return f"For faster decode, `meshinfer pull {wanted}` gets this model with its MTP head."
+        return f"For faster decode, use {wanted} instead: that file of this model has the MTP head."
     if held_as(wanted, held):
         return f"The next load drafts with {typed_name(wanted)}, if memory is spare."
     return f"For faster decode, run `meshinfer pull {typed_name(wanted)}`. The next load drafts with it."

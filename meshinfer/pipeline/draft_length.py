@@ -68,6 +68,7 @@ class DraftLength:
         self._position = None
         self._pause_left //= PAUSE_FACTOR
         self._times.forget_level()
+        self._by_confidence = [sum(pair) / 2 for pair in zip(self._by_confidence, _USUAL_BY_CONFIDENCE, strict=True)]
         if self._steps >= _PROVEN_STEPS:
             self._assume(_TRUSTED_TOKENS, (_USUAL_ACCEPTANCE + self._accepted / self._verified) / 2)
 

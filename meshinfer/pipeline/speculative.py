@@ -124,7 +124,7 @@ class Drafting(DraftSource):
     """The draft model of an instance, and the session that it follows.
 
     `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
-    `times`, `stops_early`: as for `DraftLength`.
+    `times`, `stops_early`: as for `DraftLength` and its `limit`.
     """
 
     has_model = True
@@ -217,7 +217,8 @@ class Drafting(DraftSource):
             return ()
         self._length.drafted(len(drafted), time.perf_counter() - began)
         count = self._length.worth_verifying(self._confidences) if self._confidences else len(drafted)
-        if count == len(drafted) and most > 1 and not self._is_alone:  # for one token, llama.cpp saves no state
+        # A GPU runs two tokens as fast as one. For a draft of one token, llama.cpp saves no state.
+        if count == len(drafted) and most > 1 and self._stops_early and not self._is_alone:
             self._unread = [*window, *drafted]
         return drafted[:count]
 

@@ -249,7 +249,7 @@ def test_a_mixed_mesh_names_the_system_of_each_node():
     [
         ("mlx-community/Qwen3-8B-4bit", (), "run `meshinfer pull mlx-community/Qwen3-0.6B-4bit`"),
         ("mlx-community/Qwen3-8B-4bit", ("mlx-community/Qwen3-0.6B-4bit",), "if memory is spare"),
-        ("unsloth/Qwen3.6-35B-A3B-GGUF__UD-Q4_K_M", (), "`meshinfer pull qwen3.6-35b-a3b-mtp`"),
+        ("unsloth/Qwen3.6-35B-A3B-GGUF__UD-Q4_K_M", (), "use qwen3.6-35b-a3b-mtp instead"),
         ("own/model", (), "pull a model of the same family"),
     ],
 )

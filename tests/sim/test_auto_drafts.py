@@ -193,3 +193,19 @@ def test_switching_speculation_on_brings_the_draft_model_back(mib: int, restarte
         assert (await served(cluster)).auto_draft
 
     simulate(Cluster(random.Random(1), memory_bytes=mib * MIB, model=LARGE, others=(SMALL,), equip=equip), scenario, 2)
+
+
+def test_losing_a_node_without_speculation_keeps_the_other_runner() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        nodes = tuple((node.node_id, 4) for node in cluster.nodes[:2])
+        await cluster.nodes[0].serving.planner_client.load(Place(LARGE.model_id, WORKLOAD, Constraints(layers=nodes)))
+        await served(cluster)
+        own = set(cluster.nodes[0].serving.seats.runners.pids().values())
+        cluster.kill(cluster.nodes[1])
+        await served(cluster)
+        assert own <= runners(cluster)
+
+    def equip(node: NodeCard) -> NodeCard:
+        return replace(node, speculates=node.name != "node1")
+
+    simulate(Cluster(random.Random(1), memory_bytes=6500 * MIB, model=LARGE, others=(SMALL,), equip=equip), scenario, 3)

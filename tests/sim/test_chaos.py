@@ -147,7 +147,7 @@ def test_every_promise_holds(scenario: Scenario) -> None:
         assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
-@pytest.mark.parametrize("name", ["kill first at token k", "kill runner of middle at token k", "stop middle for 10 s"])
+@pytest.mark.parametrize("name", ["kill last at token k", "freeze runner of last", "stop first for 10 s"])
 @pytest.mark.parametrize("drafter", ["model", "head"])
 @pytest.mark.parametrize("clients", [1, 3])
 def test_speculation_keeps_the_promises(

@@ -56,7 +56,7 @@ class ModelDeletions:
         assert serving.registry is not None
         self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
         self._store, self._transfers, self._announce = store, transfers, announce
-        self._drop_draft = serving.planner.drop_draft
+        self._drop_draft, self._idle_prefills = serving.planner.drop_draft, serving.sessions.idle_prefills
         self._home = self._node.settings.home
         self._applied: dict[ModelId, int] = {}
         with suppress(OSError, ValueError, msgspec.DecodeError):
@@ -98,6 +98,11 @@ class ModelDeletions:
 
     async def free(self, model_id: ModelId) -> bool:
         """Unload the instances that use the model on this machine. False if it is busy."""
+        if self._idle_prefills.drop(model_id):
+            with trio.move_on_after(_ANNOUNCE_SECONDS):
+                watch = self._node.mesh.changes()
+                while self._is_busy(model_id):
+                    await watch.changed()
         if self._is_busy(model_id):
             return False
         for instance in self._instances(model_id):

@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import InstanceId, ModelId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.planning.auto_draft import arrives_in_time, copy_seconds, priced, takes_auto_draft, with_auto_draft
 from meshinfer.planning.downloads import as_if_everywhere
 from meshinfer.planning.model_card import ModelCard, with_draft
@@ -56,17 +56,17 @@ class AutoDrafts:
         self._node = this_node
         self._stored: StoredDrafts | None = None
         self._path = this_node.settings.home / FILE_NAME
-        self._were_off = set[ModelId]()
-        """The models that last ran on a node with `speculative_decoding` off."""
+        self._were_off: dict[ModelId, set[NodeId]] = {}
+        """By model, the nodes that had `speculative_decoding` off when it last ran."""
         with suppress(OSError, msgspec.MsgspecError, UnicodeError):
-            self._were_off = msgspec.json.decode(self._path.read_bytes(), type=set[ModelId])
+            self._were_off = msgspec.json.decode(self._path.read_bytes(), type=dict[ModelId, set[NodeId]])
 
     async def to_lease(
         self, instance_id: InstanceId, plans: Sequence[Plan], ask: Place | None, *, has_cut: bool
     ) -> list[Plan]:
         """`plans` without draft models, after the first one with its own. So a refused lease costs only that.
 
-        Without an `ask`, no runner loads a draft model.
+        Without an `ask`, no runner loads a draft model, unless the setting was switched on.
         """
         plain, topology = list(map(_plain, plans)), with_memory_of(self._node.mesh.topology(), instance_id)
         card: ModelCard | None = None
@@ -82,8 +82,9 @@ class AutoDrafts:
         """`plans`, each with a draft model if it gets one. `has_cut`: the model has been placed before."""
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
             return list(map(_plain, plans))
-        if is_switched_on := card.model_id in self._were_off:
-            first = plans[0].placement
+        first = plans[0].placement
+        # If such a node was lost instead, this is a failover, which must keep the other runners.
+        if is_switched_on := any(node in first.node_ids for node in self._were_off.get(card.model_id, ())):
             ask = ask or Place(
                 card.model_id, Workload(first.context_tokens, first.concurrency), Constraints.like(first)
             )
@@ -135,14 +136,10 @@ class AutoDrafts:
         """Keep `_were_off` current. Every node does, because any may be elected to plan."""
         watch = self._node.mesh.changes()
         while True:
-            cards = self._node.mesh.topology().by_id
-            ready = [each.placement for each in self._node.instances() if each.state == "ready"]
-            off = {
-                each.model_id
-                for each in ready
-                if any(it in cards and cards[it].speculates is False for it in each.node_ids)
-            }
-            if (were_off := self._were_off - {each.model_id for each in ready} | off) != self._were_off:
+            off = {card.node_id for card in self._node.mesh.topology().nodes if card.speculates is False}
+            ready = (each.placement for each in self._node.instances() if each.state == "ready")
+            known = self._were_off | {each.model_id: off.intersection(each.node_ids) for each in ready}
+            if (were_off := {model_id: nodes for model_id, nodes in known.items() if nodes}) != self._were_off:
                 self._were_off = were_off
                 with suppress(OSError):  # the model then gets its draft model at a later load
                     await self._node.in_thread(partial(write_atomically, self._path, msgspec.json.encode(were_off)))

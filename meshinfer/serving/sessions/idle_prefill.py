@@ -125,10 +125,12 @@ class IdlePrefills:
         self._turns = [*self._turns, _Turn(wish, instance, rules, ends_at)][-_MOST_TURNS:]
         self._added.set()
 
-    def drop(self, model_id: ModelId) -> None:
-        """End the prefills of a model."""
+    def drop(self, model_id: ModelId) -> bool:
+        """End the prefills of a model. Returns whether one was running, which cards will count for a moment."""
+        was_running = self._open_at is not None and self._open_at.placement.model_id == model_id
         self._turns = [each for each in self._turns if each.wish.answered.model_id != model_id]
         self._scope.cancel()
+        return was_running
 
     async def run(self) -> None:
         while True:
