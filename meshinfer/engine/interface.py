@@ -593,6 +593,11 @@ class Sampler(Protocol):
 class Drafter(Protocol):
     """A draft model for speculative decoding. It has the KV cache of one session."""
 
+    @property
+    def is_truncatable(self) -> bool:
+        """Whether it can go back to any position. Otherwise it can go back only to the start of its latest draft."""
+        ...
+
     def forget(self) -> None:
         """Free the KV cache, before another session is followed."""
         ...

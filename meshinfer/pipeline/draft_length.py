@@ -113,6 +113,11 @@ class DraftLength:
             return usual
         return min(self._most, MOST_DRAFTED if stops_early else usual + 1)
 
+    def tokens_within(self, seconds: float) -> int:
+        """How many tokens the model drafts in that time."""
+        each = statistics.median_low(self._drafted or [0.0])
+        return min(int(seconds / each), MOST_DRAFTED) if each else 0
+
     def goes_on(self, confidences: Sequence[float]) -> bool:
         """Whether another draft token pays, after those with these confidences."""
         count, reached = len(confidences), math.prod(self._rates(confidences))

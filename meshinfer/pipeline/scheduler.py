@@ -275,8 +275,8 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
-        if self.drafts.lacks_own_token and (only := self._only_text()):
-            return PrefillDraft(*only)  # one token; if that delays the answer, it is a cost of speculation
+        if self.drafts.drafts_ahead and (only := self._only_text()):
+            return PrefillDraft(*only)  # if this delays the answer, it is a cost of speculation
         # While prompt lookup drafts, the draft model need not catch up.
         is_verifying = any(pending.control.has_draft_tokens for pending in self._pending)
         if not is_verifying and (only := self._only_text()) and self.drafts.is_behind(*only):

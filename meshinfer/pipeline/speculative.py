@@ -3,6 +3,9 @@
 While a plain step is in flight, the draft model prefills what it lacks of the text. Once it has caught up, it drafts the number
 of tokens that gives the highest speed (`pipeline.draft_length`).
 
+While the other stages verify a draft, the draft model *drafts ahead*: it guesses the token that they will sample after it, and
+continues. If all that was right, the next draft is ready when the step is answered.
+
 It sees only a window at the end of the text, so its time and memory do not grow with the context. Passages from further back
 are drafted by prompt lookup.
 """
@@ -12,9 +15,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
@@ -45,6 +49,8 @@ _NEW_WINDOW_TOKENS = 256
 """A window begins with this many tokens, and grows to `DRAFT_WINDOW_TOKENS`. With more, each answer waits longer for drafts."""
 _SINK_TOKENS = 4
 """The text's first tokens stay in every window, as attention sinks."""
+_IDLE_SHARE = 0.7
+"""Of the time in which the first stage waited for the latest step, what drafting ahead may take. With more, it delays answers."""
 _failed = WeakSet[Drafter | MtpHead]()
 
 
@@ -82,8 +88,8 @@ class DraftSource:
         return False
 
     @property
-    def lacks_own_token(self) -> bool:
-        """Whether `read` has a draft token in flight to run. If all are accepted, the next draft then begins sooner."""
+    def drafts_ahead(self) -> bool:
+        """Whether `read` would continue the draft that is in flight."""
         return False
 
     def speedup(self) -> float:
@@ -141,8 +147,11 @@ class Drafting(DraftSource):
         self._in_flight: Sequence[int] = ()
         """Its draft for the step in flight, including tokens that were not worth verifying."""
         self._confidences: list[float] = []
-        self._unread: Sequence[int] = ()
-        """The window and that draft, while the draft model has not run the last token."""
+        self._continue: Callable[[], None] | None = None
+        """Drafts ahead of the step in flight, until that is done."""
+        self._ahead: list[Sample] = []
+        """The tokens after that draft. Once the step is answered: those that follow the text, if any do."""
+        self._idle_seconds = 0.0
         self._skipped = 0
         """Number of tokens between the attention sinks and the rest of the window."""
 
@@ -151,8 +160,8 @@ class Drafting(DraftSource):
         return self._length.is_pausing
 
     @property
-    def lacks_own_token(self) -> bool:
-        return bool(self._unread)
+    def drafts_ahead(self) -> bool:
+        return self._continue is not None
 
     def speedup(self) -> float:
         return self._length.speedup()
@@ -166,9 +175,9 @@ class Drafting(DraftSource):
         )
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
-        if unread := self._unread:
-            self._unread = ()
-            self._guarded(lambda: self._draft.uncached(unread) and self._draft.prefill(unread, 1), None)
+        if work := self._continue:
+            self._continue = None
+            self._guarded(work, None)
             return True
         return self.is_behind(session, tokens) and self._guarded(lambda: self._prefill(tokens), False)
 
@@ -200,7 +209,7 @@ class Drafting(DraftSource):
             return ()
         if most == 1 and behind > 1:  # catch up untimed, or the first draft after a pause would seem slow
             self._draft.prefill(window, behind)
-        sampling = replace(record.sampling, top_logprobs=0)
+        sampling, stops = replace(record.sampling, top_logprobs=0), record.stop_token_ids
         prompt_tokens = len(record.token_ids) - record.emitted - self._skipped
 
         def how(known: Sequence[int]) -> SampleInput:
@@ -211,16 +220,30 @@ class Drafting(DraftSource):
             return self._length.goes_on(self._confidences)
 
         most = min(self._length.limit(most, stops_early=self._stops_early), left - 1)
-        began, self._confidences = time.perf_counter(), []
-        self._in_flight = drafted = self._draft.propose(window, most, how, record.stop_token_ids, goes_on)
-        if not drafted:
-            return ()
-        self._length.drafted(len(drafted), time.perf_counter() - began)
+        drafted = [each.token_id for each in self._ahead]
+        self._confidences, self._ahead = [*map(confidence_of, self._ahead)], []
+        if not drafted or (len(drafted) < most and self._length.goes_on(self._confidences)):
+            began = time.perf_counter()
+            if further := self._draft.propose(window, most - len(drafted), how, stops, goes_on):
+                self._length.drafted(len(further), time.perf_counter() - began)
+            drafted, window = drafted + further, window + further
+        self._in_flight = drafted
         count = self._length.worth_verifying(self._confidences) if self._confidences else len(drafted)
-        # A GPU runs two tokens as fast as one. For a draft of one token, llama.cpp saves no state.
-        if count == len(drafted) and most > 1 and self._stops_early and not self._is_alone:
-            self._unread = [*window, *drafted]
-        return drafted[:count]
+        if count == len(drafted) > 0 and self._stops_early and self._draft.is_truncatable and not self._is_alone:
+            idle_tokens = min(self._length.tokens_within(_IDLE_SHARE * self._idle_seconds), left - count - 1)
+            self._continue = partial(self._draft_ahead, window, idle_tokens, how, stops) if idle_tokens > 0 else None
+        return drafted[: min(count, left - 1)]
+
+    def _draft_ahead(
+        self, known: list[int], most: int, how: Callable[[Sequence[int]], SampleInput], stops: Collection[int]
+    ) -> None:
+        def goes_on(sample: Sample) -> bool:
+            self._ahead.append(sample)
+            return not self._ahead[1:] or self._length.goes_on([*map(confidence_of, self._ahead[1:])])
+
+        self._draft.uncached(known[:-1])
+        if self._draft.can_follow(known, most) and len(known) + most <= DRAFT_WINDOW_TOKENS:
+            self._draft.propose(known, most, how, stops, goes_on)
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
         self._follow(session)
@@ -229,17 +252,23 @@ class Drafting(DraftSource):
         return bool(self._in_flight) or self._guarded(lambda: self._slide(tokens), False)
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
-        if step.is_decode:
-            if self._in_flight and step.control.rows[0][0] == self._session:
-                check_draft(self._length, self._in_flight, self._confidences, answer)
-            self._in_flight = ()
-            self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
+        if not step.is_decode:
+            return
+        drafted, ahead = self._in_flight if step.sessions == [self._session] else (), self._ahead
+        if drafted:
+            check_draft(self._length, drafted, self._confidences, answer)
+        self._in_flight = ()
+        self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
+        if drafted and ahead and [each.token_id for each in answer.tokens] == [*drafted, ahead[0].token_id]:
+            self._ahead = ahead[1:]
+        if seconds is not None:
+            self._idle_seconds = seconds - (step.sent_at - step.issued_at)
 
     def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""
         if self._in_flight:
             self._length.checked(guesses, right, self._confidences)
-        self._in_flight = self._unread = ()
+        self._in_flight, self._continue, self._ahead = (), None, []
         if seconds is not None:
             self._length.step_took(guesses, seconds, after_rollback)
 
@@ -247,10 +276,13 @@ class Drafting(DraftSource):
         with forgetting_on_error(self._draft):
             return work()
         self._length.pause()
+        self._ahead = []
         return after_error
 
     def _window(self, tokens: Sequence[int]) -> list[int]:
-        return [*tokens[:_SINK_TOKENS], *tokens[_SINK_TOKENS + self._skipped :]]
+        """With the tokens that were drafted ahead, so that they stay in the KV cache."""
+        ahead = (each.token_id for each in self._ahead)
+        return [*tokens[:_SINK_TOKENS], *tokens[_SINK_TOKENS + self._skipped :], *ahead]
 
     def _slide(self, tokens: Sequence[int]) -> bool:
         """Begin a new window if this one is full, or far behind. Returns whether the draft model can follow it."""
@@ -259,12 +291,12 @@ class Drafting(DraftSource):
             is_near = self._draft.uncached(window) <= 1.5 * _NEW_WINDOW_TOKENS
             if is_near and self._draft.can_follow(window, MOST_DRAFTED):
                 return True
-        self._skipped = max(0, len(tokens) - _NEW_WINDOW_TOKENS)
+        self._skipped, self._ahead = max(0, len(tokens) - _NEW_WINDOW_TOKENS), []
         self._draft.forget()
         return self._draft.can_follow(self._window(tokens), MOST_DRAFTED)
 
     def _follow(self, session: int) -> None:
         if session != self._session:
-            self._session, self._skipped, self._unread = session, 0, ()
+            self._session, self._skipped, self._continue, self._ahead = session, 0, None, []
             self._draft.forget()
             self._length.begin()

@@ -164,6 +164,10 @@ class _Drafter:
     def forget(self) -> None:
         self._cached = []
 
+    @property
+    def is_truncatable(self) -> bool:
+        return True
+
     def uncached(self, tokens: Sequence[int]) -> int:
         del self._cached[shared_length(self._cached, list(tokens)) :]
         return len(tokens) - len(self._cached)

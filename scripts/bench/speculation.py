@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import statistics
 import tempfile
+import time
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -27,7 +28,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, instances
 from scripts.bench import assets, prefill_activations
-from scripts.bench.second_laptop import PinnedLaptops
+from scripts.bench.second_laptop import SETTLE_SECONDS, PinnedLaptops
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
 
@@ -160,6 +161,7 @@ def main() -> None:
                 return lambda _: of.ask_at_once([*PROMPTS["prose"], *PROMPTS["code"]][-CLIENTS:], speculates=speculates)
             return lambda turn: [of.ask(PROMPTS[kind][turn], given.tokens, turn, speculates=speculates)]
 
+        time.sleep(SETTLE_SECONDS)
         header("text", "plain, tokens/s", *(f"speed-up: {name}" for name in meshes))
         for kind in given.kinds:
             sides = [side(kind, today, speculates=False), *(side(kind, it, speculates=True) for it in meshes.values())]

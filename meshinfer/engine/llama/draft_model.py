@@ -59,6 +59,10 @@ class LlamaDraftModel:
         self._cache.shorten(0)
         self._cached, self._saved = [], None
 
+    @property
+    def is_truncatable(self) -> bool:
+        return self._table.context.traits.is_truncatable
+
     def uncached(self, tokens: Sequence[int]) -> int:
         shared = shared_length(self._cached, list(tokens))
         if shared < len(self._cached):
@@ -92,7 +96,7 @@ class LlamaDraftModel:
         self._saved = None
         while len(known) < len(tokens) + most:
             logits = self._run(new, gives_logits=True)
-            if len(known) == len(tokens) and most > 1 and not self._table.context.traits.is_truncatable:
+            if len(known) == len(tokens) and most > 1 and not self.is_truncatable:
                 self._saved = self._table.snapshot(self._cache)
             (sample,) = sample_rows(logits, [sampling(known)], self._vocab_size)
             if sample.token_id in stops:

@@ -60,8 +60,8 @@ class DraftModel:
         """The tokens in its caches."""
         self._captured = CapturedSteps(self._stage)
         """On a CPU, building the graph takes as long as reading a small model's weights."""
-        is_plain = all(type(cache) is KVCache for cache in self._stage.make_cache())
-        if self._is_on_gpu or not (is_plain and self._stage.structure.batches):
+        self.is_truncatable = all(type(cache) is KVCache for cache in self._stage.make_cache())
+        if self._is_on_gpu or not (self.is_truncatable and self._stage.structure.batches):
             self._captured.disable()
         self._caches = self._new_caches()
         self._saved: list[tuple[Any, dict[str, Any]]] = []

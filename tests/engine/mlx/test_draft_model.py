@@ -17,8 +17,10 @@ from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.pipeline import speculative as drafting
 from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.pipeline.pending_steps import PendingStep
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
+from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
 from tests.pipeline.pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_llama
@@ -133,3 +135,28 @@ def test_captured_steps_draft_as_usual_ones_after_rejections_and_prefills(monkey
         assert drafts[0] == drafts[1]
         text += [*drafts[0][: rng.randrange(5)], *rng.choices(range(VOCABULARY), k=rng.choice((1, 1, 1, 2, 9)))]
     assert bool(replayed) == (has_captures() and not uses_gpu_path())
+
+
+@pytest.mark.parametrize("sampling", [SEEDED, PENALISED], ids=["seeded", "penalised"])
+def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda *_: 2)
+    monkeypatch.setattr(DraftLength, "limit", lambda _, usual, **__: usual)
+    monkeypatch.setattr(DraftLength, "goes_on", lambda _, confidences: len(confidences) < 2)
+    monkeypatch.setattr(DraftLength, "worth_verifying", lambda _, confidences: len(confidences))
+    monkeypatch.setattr(DraftLength, "tokens_within", lambda *_: 4)
+    model, record = sharp_model("llama"), wanted(1, PROMPT, 60, sampling)
+    (answer,) = FragilePipeline("llama").run([record])
+    draft = DraftModel(LoadedSeat(Stage(model, 0, len(model.layers)), "llama", VOCABULARY, 0), CONTEXT, VOCABULARY)
+    source, done, were_ready = drafting.Drafting(draft, is_alone=False), 0, []
+    while done < 50:
+        tokens = [*PROMPT, *answer[:done]]
+        were_ready.append(bool(source._ahead))
+        assert list(source.guess(1, record, tokens)) == list(answer[done : done + 2])
+        assert source.drafts_ahead
+        source.read(1, tokens)
+        count = 3 if len(were_ready) % 3 else 1  # every third step is cut short
+        sampled = StepAnswer(tuple(SampledToken(1, token, "") for token in answer[done : done + count]))
+        control = StepControl(cache=1, rows=((1, len(tokens) - 1, 3),), samples=True)
+        source.verified(PendingStep(1, control, 0.0, 0.0), sampled, 1.0, after_rollback=False)
+        done += count
+    assert were_ready[:6] == [False, True, True, False, True, True]
