@@ -29,6 +29,8 @@ PAUSE_FACTOR = 4
 _LONGEST_PAUSE_TOKENS = 1024
 _PROVEN_STEPS = 24
 """After this many speculative steps, a pause counts as the first again."""
+_CORRECTING_STEPS = 8
+"""So many speculative steps correct a cost that was measured while other programs had the cores."""
 _REMEMBERED = 9
 """Number of measured drafting times. Their median counts."""
 _WEIGHT = 0.95
@@ -55,6 +57,7 @@ class DraftLength:
         """`StepTimes.speculative_steps` when a pause began, until drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
         """Seconds in which the model drafts a token. The 0 outvotes the first draft, which may compile kernels."""
+        self._fastest = math.inf
         self._next_pause, self._pause_left = FIRST_PAUSE_TOKENS, 0
         self._steps = 0
         """Speculative steps since the latest pause."""
@@ -90,7 +93,10 @@ class DraftLength:
 
     def drafted(self, tokens: int, seconds: float) -> None:
         """The draft model took that time for so many draft `tokens`."""
+        if not self._drafted:  # the first draft after a pause also builds graphs, so it must not decide alone
+            self._drafted.append(min(self._fastest, seconds / tokens))
         self._drafted.append(seconds / tokens)
+        self._fastest = min(self._fastest, seconds / tokens)
 
     def checked(self, guesses: int, right: int, confidences: Sequence[float] = ()) -> None:
         """Record a step's draft tokens (`guesses`) and the accepted ones (`right`). Those after a rejection do not count."""
@@ -138,7 +144,7 @@ class DraftLength:
         if self.is_paused(position) or not self._times.plain_seconds or self._times.needs_plain_step:
             return 0
         # A wrong estimate would prevent the steps that correct it, unless prompt lookup has run such steps meanwhile.
-        if self._paused_after == self._times.speculative_steps:
+        if self._paused_after is not None and self._times.speculative_steps < self._paused_after + _CORRECTING_STEPS:
             self._times.forget_costs()
         self._paused_after = None
         if not (best := self._best()[0]):

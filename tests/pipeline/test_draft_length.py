@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS, MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.step_times import LEAST_MEASURED, StepTimes
 
 
@@ -88,7 +88,8 @@ def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(look
     for count in (0, 0, 0, 0, 1, 1) * 8:
         times.observe(count, 1.0 + 2 * count, after_rollback=False)
     assert (length.next(0), length.is_pausing) == (0, True)
-    times.observe(lookup_runs, 1.0 + 2 * lookup_runs, after_rollback=False)
+    for _ in range(8):
+        times.observe(lookup_runs, 1.0 + 2 * lookup_runs, after_rollback=False)
     assert (length.next(1000), times.cost(1, 0) > 2) == (not lookup_runs, lookup_runs)
 
 
@@ -129,3 +130,16 @@ def test_a_small_gain_is_enough_to_continue():
     times = StepTimes()
     assert times.best_length([0.22]) == (0, 1.0)
     assert times.best_length([0.22], least_gain=1.0)[0] == 1
+
+
+def test_a_pause_after_a_busy_moment_is_not_repeated():
+    length = warmed_up(dense, 0.7)
+    for _ in range(40):  # only speculative steps have met the load
+        length.step_took(0, 1.0)
+        length.step_took(1, 3.0)
+    length.pause()
+    assert length.next(0) == 0
+    assert length.next(FIRST_PAUSE_TOKENS) == 1
+    length.drafted(1, 0.9)  # it has captured its graph again
+    length.checked(1, 1)
+    assert length.next(FIRST_PAUSE_TOKENS + 2) > 0
