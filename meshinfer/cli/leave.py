@@ -28,7 +28,7 @@ def leave(home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     if url := api_of(place):
         # An agent that hangs or is leaving already must end all the same.
         with suppress(MeshinferError), explained_errors(url), http_client(url, api_key) as client:
-            if answer_of(client.get("/topology", timeout=_PREVIEW_SECONDS), url)["nodes"][1:]:
+            if len(answer_of(client.get("/topology", timeout=_PREVIEW_SECONDS), url)["nodes"]) > 1:
                 warn_of_models(answer_of(client.get("/pause", timeout=_PREVIEW_SECONDS), url), "this laptop")
     end_agent(place)
     err.print("Left.")

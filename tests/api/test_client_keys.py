@@ -216,7 +216,7 @@ async def test_a_client_sees_and_cancels_only_its_own_requests(tmp_path: Path) -
         (request_id,) = node.backend.running
         own, others = await node.first_event(node.ann), await node.first_event(node.bob)
         assert (list(own["changed"]["requests"]), others["changed"]["requests"]) == ([request_id], {})
-        assert own["changed"].keys() == {"nodes", "instances", "models", "own_models", "requests"}
+        assert own["changed"].keys() == {"nodes", "instances", "models", "own_models", "requests", "interruptions"}
         assert all(each.keys() == {"name"} for each in own["changed"]["nodes"].values())
         assert (await node.ask(node.bob, "POST", f"/v1/cancel/{request_id}")).status_code == 404
         assert (await node.ask(node.ann, "POST", f"/v1/cancel/{request_id}")).status_code == 200

@@ -43,6 +43,7 @@ from tests.engine.block_kit import export_chain, import_chain, of_layers
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model, write_predicting_gguf
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -296,7 +297,7 @@ def test_a_model_drafts_its_own_tokens_also_after_a_rejection(any_model: Model):
 
 @pytest.mark.parametrize("name", [name for name, subject in SUBJECTS.items() if subject.write_with_head])
 def test_an_mtp_head_saves_steps_and_changes_no_token(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 3)
+    fix_draft_length(monkeypatch, 3)
     write = SUBJECTS[name].write_with_head
     assert write is not None
     model = Model(SUBJECTS[name], write(tmp_path), layers=5)
@@ -494,7 +495,7 @@ def test_an_unknown_engine_is_refused():
 
 
 def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 4)
+    fix_draft_length(monkeypatch, 4)
     draft, prompt = Pipeline(model, (), drafts=True).stages[0].draft, PROMPT[:8]
     assert draft is not None
     drafting, record, expected = Drafting(draft, is_alone=True), wanted(1, prompt, 20, GREEDY), model.greedy(prompt, 6)
@@ -512,7 +513,7 @@ def test_a_draft_model_that_fails_pauses(
 
     draft, prompt = Pipeline(Model(SUBJECTS["exact"], Path()), (), drafts=True).stages[0].draft, PROMPT[:12]
     assert draft is not None
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 4)
+    fix_draft_length(monkeypatch, 4)
     monkeypatch.setattr(draft, method, fail)
     for _ in range(2):
         drafting = Drafting(draft, is_alone=False)
@@ -528,7 +529,7 @@ def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytes
     prompt, seconds = PROMPT[:12], list[float]()
     clock = SimpleNamespace(perf_counter=lambda: -draft.uncached(prompt))  # a token takes a second
     monkeypatch.setattr("meshinfer.pipeline.speculative.time", clock)
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 1)
+    fix_draft_length(monkeypatch, 1)
     monkeypatch.setattr(DraftLength, "drafted", lambda *args: seconds.append(args[-1]))
     assert Drafting(draft, is_alone=False).guess(1, wanted(1, prompt, 20, GREEDY), prompt)
     assert seconds == [1]

@@ -19,7 +19,6 @@ from meshinfer.engine.gguf_model import derive_files
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama.cuts import legal_cuts
 from meshinfer.models.formats.gguf import read_header
-from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.system.files import alias
 from meshinfer.topology.activation_encoding import ActivationEncoding
@@ -29,6 +28,7 @@ from meshinfer.wire.runner_control import StepsInFlight
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, tiny_stored
 from tests.engine.test_conformance import PROMPT, PROMPTS, Model, Pipeline, Subject, sessions
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import GREEDY, PipelineUnderTest, session
 from tests.pipeline.resume_kit import wanted
 
@@ -128,7 +128,7 @@ def test_preempted_sessions_with_seeds(name: str, engines: Sequence[str], tmp_pa
 @slow
 @pytest.mark.parametrize("engines", ORDERS[:2], ids="-".join)
 def test_a_draft_model_saves_steps(engines: Sequence[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 3)
+    fix_draft_length(monkeypatch, 3)
     mixed = Mixed("llama+3", tmp_path, engines)
     pipeline = mixed.pipeline(drafts=True)
     assert pipeline.run(wanted(1, PROMPT, 30, GREEDY)) == [mixed.model.greedy(PROMPT, 30)]

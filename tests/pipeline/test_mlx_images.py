@@ -14,7 +14,6 @@ from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.mtp_layers import open_head
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.images import Image
 from meshinfer.wire.records import (
@@ -33,6 +32,7 @@ from tests.engine.mlx.image_prompts import TEXT_TOKENS, Prompt, Reference
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.vision_models import VOCABULARY, noise_image, write_model
 from tests.pipeline import resume_kit
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 
 pytest.importorskip("mlx_vlm")
@@ -139,7 +139,7 @@ def test_steps_run_ahead_after_an_image(model: Reference):
 
 @pytest.mark.parametrize("gpu", [False, True])
 def test_a_draft_model_drafts_after_an_image(model: Reference, gpu: bool, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     prompt, instance = model.prompt(*QUESTION), Instance("", [gpu])
     instance.use_draft(open_model(model.directory)[0])
     assert_greedy(model, [prompt], instance.run(session(1, prompt, 30)))
@@ -159,7 +159,7 @@ def test_an_mtp_head_drafts_after_an_image(model: Reference, tmp_path: Path, mon
 
     monkeypatch.setattr(model.encoder, "encode", encode)
     monkeypatch.setattr(gpu_path_kit, "sharp_model", lambda _name: open_model(directory)[0])
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     instance, layers = Instance("", [False, False], rolls_back=True), open_head(directory)
     assert layers is not None
     instance.steppers[-1].mtp = MlxMtpHead(layers, instance.steppers[-1].stage, VOCABULARY)

@@ -16,7 +16,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
-from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS, DraftLength
+from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.topology.placement import DIRECT, Placement, Seat
@@ -26,6 +26,7 @@ from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests.engine.mlx.mtp_kit import CONFIGS, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import PipelineUnderTest, session
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -52,7 +53,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
 @pytest.fixture
 def three_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the head drafts, whatever the steps take."""
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 3)
+    fix_draft_length(monkeypatch, 3)
     monkeypatch.setattr(PromptLookup, "guess", lambda *_: [])
 
 

@@ -24,6 +24,7 @@ from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.gpu_path_kit import Instance
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
 from tests.engine.mlx.vlm_models import ROLLED_BACK
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import PipelineUnderTest, session
 from tests.pipeline.resume_kit import FragilePipeline, Loss, sharp_model, wanted
 from tests.pipeline.test_micro_batches import StaggeredPipeline
@@ -188,7 +189,7 @@ def test_a_rollback_multiplies_with_no_weight_matrix(monkeypatch: pytest.MonkeyP
 def test_a_hybrid_drafts_for_a_hybrid(name: str, gpu: bool, monkeypatch: pytest.MonkeyPatch):
     """A third of the draft tokens are spoilt. The others are accepted only if the draft model has rolled back, too."""
     monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 4)
+    fix_draft_length(monkeypatch, 4)
     answer = plain(name, *RECORDS)[1]
     instance = Instance(name, [gpu])
     instance.use_draft(sharp_model(name))

@@ -23,6 +23,7 @@ from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_llama
 from tests.pipeline.resume_kit import CONTEXT, FragilePipeline, Loss, sharp_model, wanted
 
@@ -53,7 +54,7 @@ def only_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, PENALISED], ids=["greedy", "seeded", "penalised"])
 @pytest.mark.parametrize("name", slow_except(["llama", "gpt2"], ["llama"]))
 def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     record = wanted(1, PROMPT, 60, sampling)
     answers = (without := FragilePipeline(name)).run([record])
     good, bad = drafted_by(sharp_model(name), name), drafted_by(make_model("llama", seed=5), name)
@@ -65,7 +66,7 @@ def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pyt
 
 
 def test_losses_and_sessions_that_join(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     monkeypatch.setattr(drafting, "READ_TOKENS", CONTEXT)  # these pipelines never wait, so it reads nothing meanwhile
     records = [wanted(n, [n, *PROMPT], 10 + 20 * n, GREEDY) for n in range(1, 4)]
     answers = FragilePipeline("llama").run(records)
@@ -87,7 +88,7 @@ def test_a_draft_that_is_always_wrong_is_hardly_asked():
 
 @pytest.mark.parametrize("sampling", [GREEDY, PENALISED], ids=["greedy", "penalised"])
 def test_it_sees_a_window_of_a_long_text(sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     monkeypatch.setattr(drafting, "DRAFT_WINDOW_TOKENS", 40)
     monkeypatch.setattr(drafting, "_NEW_WINDOW_TOKENS", 16)
     record = wanted(1, random.Random(1).choices(range(VOCABULARY), k=100), 50, sampling)
@@ -139,10 +140,8 @@ def test_captured_steps_draft_as_usual_ones_after_rejections_and_prefills(monkey
 
 @pytest.mark.parametrize("sampling", [SEEDED, PENALISED], ids=["seeded", "penalised"])
 def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(DraftLength, "next", lambda *_: 2)
-    monkeypatch.setattr(DraftLength, "limit", lambda _, usual, **__: usual)
+    fix_draft_length(monkeypatch, 2)
     monkeypatch.setattr(DraftLength, "goes_on", lambda _, confidences: len(confidences) < 2)
-    monkeypatch.setattr(DraftLength, "worth_verifying", lambda _, confidences: len(confidences))
     monkeypatch.setattr(DraftLength, "tokens_within", lambda *_: 4)
     model, record = sharp_model("llama"), wanted(1, PROMPT, 60, sampling)
     (answer,) = FragilePipeline("llama").run([record])

@@ -20,7 +20,6 @@ from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.prefix_cache import SessionTable
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import CancelSession, OpenSession, Sampling, SessionFailed
@@ -28,6 +27,7 @@ from meshinfer.wire.steps import CacheOperation, StepControl
 from tests.engine.mlx.every_model import SKIPPED, model_types, write_weights
 from tests.engine.mlx.gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu, path
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.resume_kit import sharp_model, wanted
 
 GREEDY = Sampling(seed=0, temperature=0)
@@ -151,7 +151,7 @@ def test_speculative_step_waits_once_for_the_draft_and_once_for_the_model(monkey
     record = request(1, 5, 30, guesses=True)
     (answer,) = plain_answers("llama", record)
     monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
-    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    fix_draft_length(monkeypatch, 3)
     for draft, fewest, most in ((sharp_model("llama"), 1, 7), (make_model("llama", seed=5), 15, 30)):
         instance = Instance("llama", [True])
         instance.use_draft(draft)

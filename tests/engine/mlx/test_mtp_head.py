@@ -20,11 +20,11 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.mtp_layers import ModelParts, open_head
 from meshinfer.pipeline import mtp
-from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from tests.engine.mlx.mtp_kit import CONFIGS, WIDTH, Tensors, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import GREEDY
 from tests.pipeline.resume_kit import wanted
 
@@ -117,7 +117,7 @@ def test_a_head_is_fed_as_in_training(name: str, window: int, tmp_path: Path, mo
         monkeypatch.setattr(module, "MTP_WINDOW_TOKENS", window)
     monkeypatch.setattr(mtp_head, "_CHUNK_TOKENS", 8)
     monkeypatch.setattr(PromptLookup, "guess", lambda *_: [])
-    monkeypatch.setattr(DraftLength, "next", lambda _self, position: 3 if position % 8 > 5 else 0)
+    fix_draft_length(monkeypatch, lambda position: 3 if position % 8 > 5 else 0)
     directory = write_checkpoint(tmp_path, name)
     pipeline = Pipeline(Model(SUBJECTS["mlx"], directory, 5), (2, 4), mtp=True)
     head: Any = pipeline.stages[-1].mtp
