@@ -206,9 +206,7 @@ class HandOvers:
         try:
             await self._planner.give_away(instance, leaving=self._this_node.node_id)
         except MeshinferError as error:  # for example no memory, no model card, or deleted meanwhile
-            log.info("no hand-over: %s", error)
-            why = "no other laptop has room for them" if isinstance(error, NoRoom) else error
-            log.warning("could not hand over the layers of %s: %s", instance.placement.model_id, why)
+            log.warning("could not hand over the layers of %s: %s", instance.placement.model_id, error)
             return False
         return True
 

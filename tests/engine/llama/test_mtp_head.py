@@ -22,12 +22,12 @@ from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.mtp_context import MtpContext
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card
-from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.wire.records import Sampling
 from tests import slow_except
 from tests.engine.llama.stage_kit import write_gguf_model, write_predicting_gguf
 from tests.engine.llama.tiny_recipes import MTP, RECIPES, VOCABULARY, WIDTH
 from tests.engine.test_conformance import PROMPT, PROMPTS, SUBJECTS, Model, Pipeline, sessions
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import GREEDY
 from tests.pipeline.resume_kit import wanted
 
@@ -42,7 +42,7 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 
 @pytest.fixture(autouse=True)
 def _always_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DraftLength, "next", lambda *_: DRAFTS)
+    fix_draft_length(monkeypatch, DRAFTS)
 
 
 @pytest.fixture
