@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { bytes, percent, seconds, shortModel } from "./format.js";
-import { html, useState } from "./html.js";
+import { html } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
@@ -52,17 +52,13 @@ export function Pull({ model, label, spread, alias }) {
     if (paused.has(model)) paused.set(model, null);
     run(() => beginPull(half || !alias ? model : alias, spread));
   };
-  const [, redraw] = useState(0);
   const half = pull ? null : paused.get(model);
   const pause = () => {
     paused.set(model, pull);
     act("DELETE", path(model));
   };
-  const forget = () => {
-    paused.set(model, null);
-    redraw((count) => count + 1);
-    act("DELETE", path(model).replace("pulls", "models"));
-  };
+  // Only once it is deleted: a new pull that began earlier would lose its files.
+  const forget = () => run(() => call("DELETE", path(model).replace("pulls", "models")).finally(() => paused.set(model, null)));
   const next = half ? "Continue" : label;
   const others = otherTransfers(live)[model] ?? [];
   return html`
