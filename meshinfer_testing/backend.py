@@ -228,6 +228,9 @@ class FakeBackend:
         if self.script.fail:
             raise self.script.fail
 
+    async def take(self, model_id: ModelId) -> None:
+        await self.fetch(model_id, lambda _done, _total: None)
+
     async def _get(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         """Half of the model arrives at once; then come the script's failure, or its `load` and the other half."""
         await trio.lowlevel.checkpoint()

@@ -187,6 +187,10 @@ class Backend(Protocol):
         """Copy the model's files from other nodes to this one, with progress as (bytes done, bytes in total)."""
         ...
 
+    async def take(self, model_id: ModelId) -> None:
+        """Store a model that another program holds. That is begun once, and goes on if the caller is cancelled."""
+        ...
+
     @property
     def pulls(self) -> Pulls:
         """Pulls models to this node, from other nodes or the hub."""

@@ -148,7 +148,7 @@ async def taken(backend: Backend, meant: MeantModel, *, may_store: bool = True) 
         if not may_store:
             raise needs_owner(f"add {found.model_id} to the mesh")
         keep_name = name_keeper(backend, found.name)
-        await backend.fetch(found.model_id, lambda _done, _total: None)
+        await backend.take(found.model_id)
         await keep_name(found.model_id)
         with trio.move_on_after(_ANNOUNCE_SECONDS):
             await wait_until(lambda: any(each.model_id == found.model_id for each in backend.models()), 0.1)

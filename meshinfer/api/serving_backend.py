@@ -6,6 +6,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -14,6 +15,7 @@ from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, MeshRoster, ModelEntry, NodePause, RunnerEntry
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.base.shared_work import SharedWork
 from meshinfer.models.found_descriptions import FoundDescription
 from meshinfer.models.progress import Progress
 from meshinfer.models.versions import is_superseded
@@ -69,6 +71,7 @@ class ServingBackend:
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
         self._files, self._deletions, self._followed = files, deletions, followed
+        self._shared = SharedWork[tuple[str, ModelId]]()
         self.pulls = pulls or Pulls(self._copy)
         self.registry = serving.registry or ModelRegistry()
         self.roster = roster
@@ -178,18 +181,24 @@ class ServingBackend:
 
     async def text_directory(self, model_id: ModelId) -> Path:
         try:
-            return await self._waits.briefly(model_id, self._text_directory)
+            fetch = partial(self._waits.briefly, model_id, self._text_directory)
+            return await self._shared.result(("text", model_id), fetch)
         except UnknownModel as unknown:
             return (await self._found(model_id, unknown)).directory
 
     async def _found(self, model_id: ModelId, unknown: UnknownModel) -> FoundDescription:
         """A model that only another program holds. Raises `unknown` if there is none."""
-        if self._files and (found := await self._files.describe_found(model_id)):
-            return found
+        if self._files:
+            describe = partial(self._files.describe_found, model_id)
+            if found := await self._shared.result(("description", model_id), describe):
+                return found
         raise unknown
 
     async def fetch(self, model_id: ModelId, progress: Callable[[int, int], None]) -> None:
         await self._this_node.model_path(model_id, progress)
+
+    async def take(self, model_id: ModelId) -> None:
+        await self._shared.result(("files", model_id), partial(self.fetch, model_id, lambda _done, _total: None))
 
     async def _copy(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         what = f"copying {model_id} from the mesh"

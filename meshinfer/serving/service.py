@@ -132,6 +132,7 @@ class Serving(NamedTuple):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.seats.run, name="seats")
             nursery.start_soon(self.planner_client.repairs.run, name="repairs")
+            nursery.start_soon(self.planner_client.placing.run, name="placements for requests")
             nursery.start_soon(self.planner.node_waits.run, name="absent nodes")
             nursery.start_soon(self.planner_client.loads.run, self.planner_client.restore, name="remembered loads")
             nursery.start_soon(self.planner.last_placements.run, name="last placements")

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from meshinfer.base.errors import DeadlineExceeded
+from meshinfer.base.shared_work import SharedWork
 from meshinfer.text.files import tokenizer_time
 from meshinfer.text.interface import TextSide
 
@@ -38,7 +39,8 @@ class TextLibrary:
         self._preloaded: Path | None = None
         """The directory of the preloaded model, until it is requested."""
         self._loading = trio.Lock()
-        """One load at a time: two requests for one model share it, and two models do not double the peak memory."""
+        """One load at a time, so that two models do not double the peak memory."""
+        self._loads = SharedWork[tuple[Path, int]]()
 
     async def get(self, directory: Path) -> TextSide:
         """The tokenizer and chat template of the model in `directory`.
@@ -65,30 +67,36 @@ class TextLibrary:
         await self._loaded(directory)
 
     async def _loaded(self, directory: Path) -> TextSide:
-        try:
-            with trio.fail_after(LOAD_SECONDS):
-                checked_at, written_ns = self._checked.get(directory, (-math.inf, 0))
-                if trio.current_time() > checked_at + SAME_SECONDS:
-                    written_ns = await trio.to_thread.run_sync(tokenizer_time, directory)
-                    self._checked[directory] = trio.current_time(), written_ns
-                key = (directory, written_ns)
-                async with nullcontext() if key in self._models else self._loading:
-                    if key not in self._models:
-                        load = partial(self._load, directory)
-                        self._models[key] = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
-        except trio.TooSlowError:
-            raise DeadlineExceeded(
-                f"the tokenizer in {directory} was not read within {LOAD_SECONDS:.0f} s", do="check the disk"
-            ) from None
+        checked_at, written_ns = self._checked.get(directory, (-math.inf, 0))
+        if trio.current_time() > checked_at + SAME_SECONDS:
+            with _in_time(directory):
+                written_ns = await trio.to_thread.run_sync(tokenizer_time, directory)
+            self._checked[directory] = trio.current_time(), written_ns
+        if (key := (directory, written_ns)) not in self._models:
+            return await self._loads.result(key, partial(self._read, key))
         self._models.move_to_end(key)
-        found = self._models[key]
+        return self._models[key]
+
+    async def _read(self, key: tuple[Path, int]) -> TextSide:
+        with _in_time(key[0]):
+            async with self._loading:
+                model = self._models[key] = await trio.to_thread.run_sync(self._load, key[0], abandon_on_cancel=True)
         while len(self._models) > KEPT:
             self._drop(next(iter(self._models)))
-        return found
+        return model
 
     def _drop(self, key: tuple[Path, int]) -> None:
         del self._models[key]
         self._checked.pop(key[0], None)
+
+
+@contextmanager
+def _in_time(directory: Path) -> Generator[None]:
+    with trio.move_on_after(LOAD_SECONDS) as limit:
+        yield
+    if limit.cancelled_caught:
+        what = f"the tokenizer in {directory} was not read within {LOAD_SECONDS:.0f} s"
+        raise DeadlineExceeded(what, do="check the disk")
 
 
 def _load_here(directory: Path) -> TextSide:

@@ -92,3 +92,19 @@ async def test_one_model_that_nobody_asked_for_is_kept(tmp_path: Path):
         await library.get(tmp_path / name)
     await library.load_ahead(tmp_path / "f")  # as many as are kept were asked for
     assert loaded == ["a", "b", "c", "a", "d", "e"]
+
+
+async def test_cancelled_requests_share_one_load(tmp_path: Path):
+    directory, may_end, loaded = write_tiny_text(tmp_path / "m"), threading.Event(), list[TextSide]()
+
+    def load(_: Path) -> TextSide:
+        loaded.append(TextSide())
+        may_end.wait()
+        return loaded[-1]
+
+    library = TextLibrary(load)
+    for _ in range(5):
+        with trio.move_on_after(0.02):
+            await library.get(directory)
+    may_end.set()
+    assert [await library.get(directory)] == loaded

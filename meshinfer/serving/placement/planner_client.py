@@ -38,6 +38,7 @@ from meshinfer.base.errors import (
     UnknownModel,
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.shared_work import SharedWork
 from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
@@ -95,6 +96,8 @@ class PlannerClient:
         self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers)
         self.interruptions = Interruptions(this_node, self.node_waits, self.disk_failovers, self.growth)
         self.loads = RememberedLoads(this_node)
+        self.placing = SharedWork[ModelId]()
+        """Placements and growth for requests. They go on if their request is cancelled."""
         self._asks = defaultdict[ModelId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(ASKS_AT_ONCE))
 
     async def ready_instance(
@@ -151,8 +154,9 @@ class PlannerClient:
             async with self._asks[model_id]:  # another request may have it placed while this one waits here
                 instance = usable()
                 if instance is None:
+                    place = partial(self._place_or_fail_over, ask, tokens, is_repair=broken is not None)
                     try:
-                        placed = await self._place_or_fail_over(ask, tokens, is_repair=broken is not None)
+                        placed = await self.placing.own_result(model_id, place)
                     except Refused as error:  # deleted while it was being placed, but this request still needs it
                         raise NotReady(error) from error
                     instance = await self.see(placed)

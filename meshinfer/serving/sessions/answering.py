@@ -192,7 +192,8 @@ class Answering:
         if instance.placement.serves(wanted, images=images) or (not is_needed and self.planner.is_extra(instance)):
             return instance
         async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
-            await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
+            grow = partial(self.planner.growth.grow, model_id, wanted, avoid, is_needed=is_needed, images=images)
+            await self.planner.placing.own_result(model_id, grow)
         instance = await self._follow(self._begun() or Begun(instance.placement.model_digest, needed, instance), avoid)
         if instance.placement.pool_tokens < needed:
             raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")

@@ -71,9 +71,16 @@ def grammar_of(kind: GrammarKind, source: str, *, is_strict: bool = False) -> st
         BadInput: it cannot be compiled, or is too large.
     """
     _check_size(kind, source)
-    if kind == "json_schema" and not is_strict:
-        return _json_grammar(enforceable(source))
-    return _compiled(kind, source, is_strict)
+    with _lock_of(source):
+        if kind == "json_schema" and not is_strict:
+            return _json_grammar(enforceable(source))
+        return _compiled(kind, source, is_strict)
+
+
+@lru_cache(maxsize=64)
+def _lock_of(_source: str) -> threading.Lock:
+    """Requests with one grammar wait for its first compilation, and then find it cached."""
+    return threading.Lock()
 
 
 def _check_size(kind: GrammarKind, source: str) -> None:

@@ -13,6 +13,7 @@ import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
@@ -31,6 +32,8 @@ log = logging.getLogger(__name__)
 IDLE_SECONDS = 3 * 3600.0
 """Without grammars the process ends after this time, which frees 100 MB and more. The next grammar starts it again, and that
 completion begins 1 to 2 s later."""
+_CACHED_GRAMMARS = 4
+"""Programs send the same grammar with each request, also after cancelling one that was still waiting for it."""
 
 
 class _GrammarTokenizer:
@@ -74,6 +77,7 @@ class GrammarFollower:
         self._answers: dict[int, _Answer | None] = {}
         """None: its grammar is being compiled."""
         self._compiling = ThreadPoolExecutor(1)
+        self._compiled = lru_cache(maxsize=_CACHED_GRAMMARS)(self._compile)
 
     @property
     def is_idle(self) -> bool:
@@ -91,9 +95,15 @@ class GrammarFollower:
                 with self._lock:
                     self._answers.pop(number, None)
 
+    def _compile(self, grammar: str) -> LLMatcher:
+        return LLMatcher(self._vocabulary, grammar, limits=limits(), log_level=0)
+
     def _begin(self, order: Follow) -> None:
+        if order.number not in self._answers:
+            return
+        end = self._vocabulary.eos_token
         try:
-            answer = with_deep_stack(lambda: _Answer(self._vocabulary, order))
+            answer = with_deep_stack(lambda: _Answer(self._compiled(order.grammar).deep_copy(), end, order))
             state = answer.state()
         except Exception as error:  # its origin must learn of any error, or it would wait forever
             log.exception("a grammar cannot be used")
@@ -113,12 +123,11 @@ class GrammarFollower:
 class _Answer:
     """One completion and its state in the grammar."""
 
-    def __init__(self, vocabulary: LLTokenizer, order: Follow) -> None:
+    def __init__(self, matcher: LLMatcher, end: int, order: Follow) -> None:
         self._number = order.number
         self._index = len(order.emitted_ids)
         self._stop_token_ids = order.stop_token_ids
-        self._end = vocabulary.eos_token
-        self._matcher = LLMatcher(vocabulary, order.grammar, limits=limits(), log_level=0)
+        self._matcher, self._end = matcher, end
         if order.emitted_ids:
             self._matcher.consume_tokens(list(order.emitted_ids))
 

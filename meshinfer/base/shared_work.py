@@ -1,0 +1,89 @@
+"""Work that outlives the request that began it, such as loading a tokenizer or placing a model.
+
+An editor cancels its request at each key. If that discarded the preparation, no request would ever get past it.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, NodeLeaving
+
+log = logging.getLogger(__name__)
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+@dataclass(eq=False)
+class _Job:
+    key: object
+    ended: trio.Event = field(default_factory=trio.Event)
+    waiters: int = 0
+    value: Any = None
+    error: Exception | None = None
+
+
+class SharedWork(Generic[K]):
+    """Runs each job in a task of its own: below `run` while that runs, and otherwise until the event loop ends."""
+
+    def __init__(self) -> None:
+        self._jobs: list[_Job] = []
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self) -> None:
+        """Own the jobs until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None
+
+    async def result(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
+        """The result of the running job with this key, or else of `work`."""
+        running = next((job for job in self._jobs if job.key == key), None)
+        return await self._wait(running or self._begin(key, work))
+
+    async def own_result(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
+        """The result of `work`, which begins once the abandoned jobs with this key have ended."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while abandoned := next((job for job in self._jobs if job.key == key and not job.waiters), None):
+            await abandoned.ended.wait()
+        return await self._wait(self._begin(key, work))
+
+    def _begin(self, key: K, work: Callable[[], Awaitable[object]]) -> _Job:
+        self._jobs.append(job := _Job(key))
+        if self._nursery:
+            self._nursery.start_soon(self._run, job, work)
+        else:
+            trio.lowlevel.spawn_system_task(self._run, job, work, context=contextvars.copy_context())
+        return job
+
+    async def _run(self, job: _Job, work: Callable[[], Awaitable[object]]) -> None:
+        job.error = NodeLeaving("this node is leaving", do="try again at another node")
+        try:
+            job.value, job.error = await work(), None
+        except Exception as error:
+            job.error = error
+            if not (job.waiters or isinstance(error, MeshinferError)):
+                log.exception("the preparation for a cancelled request failed")
+        finally:
+            self._jobs.remove(job)
+            job.ended.set()
+
+    async def _wait(self, job: _Job) -> Any:
+        job.waiters += 1
+        try:
+            await job.ended.wait()
+        finally:
+            job.waiters -= 1
+        if job.error is not None:
+            raise job.error
+        return job.value
