@@ -5,20 +5,21 @@ because a character may be incomplete, or a text may begin a marker or a stop st
 well, so that log-probabilities do not reveal text that a stop string cuts off.
 
 A token passes three steps: the detokenizer converts it to text, `reasoning`, `harmony` or `inkling` classifies that text,
-and `stop_strings` ends the visible text.
+and `stop_strings` ends the visible text. Special tokens and markers never reach the visible text, so stop strings with
+them are searched before the classification.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from meshinfer.text.harmony import ChannelParts
 from meshinfer.text.inkling import MessageParts
 from meshinfer.text.interface import TextSide
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, MarkedParts, Markers
-from meshinfer.text.stop_strings import StopScanner
+from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, MarkedParts, Markers
+from meshinfer.text.stop_strings import StopScanner, hidden_stops
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.parser import CallDelta, Definitions, ToolCall
 from meshinfer.wire.requests import Generated
@@ -63,7 +64,7 @@ class TextAnswer:
 
         Args:
             model: the model that generates the completion.
-            stops: strings that end the visible text.
+            stops: strings that end the visible text, or any text if they have a special token or a marker.
             channels: the prompt was a conversation, so the completion may have reasoning and calls.
             prompt_ids: the prompt, which may end inside reasoning.
             tools: the functions that the model may call.
@@ -79,6 +80,8 @@ class TextAnswer:
         self._parallel_calls = parallel_calls
         self._detokeniser = model.detokeniser(continues=continues)
         self._scanner = StopScanner(stops)
+        markers = _markers_of(model, tools) if channels else ()
+        self._hidden = _HiddenStops(hidden_stops(stops, model.special_ids if stops else (), markers), stops)
         self._stop_token_ids = frozenset((*model.stop_token_ids, *stop_token_ids))
         self._unfinished: list[Generated] = []
         """Tokens of a character that is not complete."""
@@ -121,7 +124,8 @@ class TextAnswer:
             piece = AnswerPiece(text, name, (*self._unfinished, token))
             self._unfinished = []
         was_reasoning = self._parts.in_reasoning
-        delta = self._delta(self._parts.push(piece)) if piece else TextDelta("")
+        parts = self._classified(self._hidden.push(piece)) if piece else []
+        delta = self._last_delta(parts, is_complete=True) if self._hidden.stop else self._delta(parts)
         self.reasoning_tokens += was_reasoning or self._parts.in_reasoning
         if written := (text or name).strip():
             self._holds_text = was_reasoning and not delta.reasoning.rstrip().endswith(written)
@@ -135,9 +139,18 @@ class TextAnswer:
         if self.is_over:
             return TextDelta("")
         last = AnswerPiece(self._detokeniser.flush(), tokens=tuple(self._unfinished))
-        parts = self._parts.push(last) if last.text else []
+        pieces = [*self._hidden.flush(), *([last] if last.text else [])]
+        return self._last_delta(self._classified(pieces), is_complete=is_complete)
+
+    def _classified(self, pieces: Sequence[AnswerPiece]) -> list[AnswerPart]:
+        return [part for piece in pieces for part in self._parts.push(piece)]
+
+    def _last_delta(self, parts: Sequence[AnswerPart], *, is_complete: bool) -> TextDelta:
         delta = self._delta([*parts, *self._parts.finish(is_complete=is_complete)])
-        return delta if self.stop is not None else self._merge(delta, self._scanner.flush())
+        if self.stop is not None:
+            return delta
+        self.stop = self._hidden.stop
+        return self._merge(delta, self._scanner.flush())
 
     def _delta(self, parts: Sequence[AnswerPart]) -> TextDelta:
         text, reasoning, calls, deltas = "", "", list[ToolCall](), list[CallDelta]()
@@ -173,6 +186,46 @@ class TextAnswer:
         while self._waiting and self._waiting[0][0] <= self._sent:
             tokens.append(self._waiting.popleft()[1])
         return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls, delta.call_deltas)
+
+
+class _HiddenStops:
+    """Scans a completion with the names of its special tokens. Tokens pass whole, because parsers compare their names."""
+
+    def __init__(self, hidden: Sequence[str], stops: Sequence[str]) -> None:
+        self._scanner, self._buffer = StopScanner(hidden), Buffer()
+        self._others = [stop for stop in stops if stop not in hidden] if hidden else []
+        self._other_scanner = StopScanner(self._others)
+        self._cleared = 0
+        """Characters of the buffer that belong to no stop string."""
+        self.stop: str | None = None
+
+    def push(self, piece: AnswerPiece) -> list[AnswerPiece]:
+        """The pieces that are known to precede any stop string."""
+        pieces, passed = self._buffer.pieces, list[AnswerPiece]()
+        pieces.append(piece)
+        scanned = self._scanner.push(piece.raw)
+        self._cleared += len(scanned.text)
+        if scanned.stop:
+            self.stop = scanned.stop
+            return self._buffer.take(max(0, self._cleared))
+        if self._other_scanner.push(piece.text).stop:  # it comes first, if this text is visible
+            self._other_scanner = StopScanner(self._others)
+            self._cleared -= len(self._buffer.raw)
+            return self.flush()
+        while pieces and len(pieces[0].raw) <= self._cleared:
+            passed.append(pieces.pop(0))
+            self._cleared -= len(passed[-1].raw)
+        return passed
+
+    def flush(self) -> list[AnswerPiece]:
+        return self._buffer.take_all()
+
+
+def _markers_of(model: TextSide, tools: Definitions) -> Collection[str]:
+    """The texts that the classification removes."""
+    calls = (*model.call_format.starts, model.call_format.end) if tools else ()
+    # A bare call begins and ends with JSON's own punctuation.
+    return [*(model.reasoning_markers or ()), *model.structural_markers, *(each for each in calls if len(each) > 3)]
 
 
 def _parts(

@@ -10,7 +10,7 @@ longer one. That does not depend on how the text was cut (a property test checks
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 
@@ -66,6 +66,19 @@ class StopScanner:
             return None
         _, start, stop = min(found)
         return start, stop
+
+
+def hidden_stops(stops: Iterable[str], special_names: Collection[str], markers: Collection[str]) -> list[str]:
+    """The stop strings that contain a special token or a marker, or that end inside a special token, as `<|` does."""
+    words, firsts = (*special_names, *markers), {name[:2] for name in special_names}
+
+    def is_hidden(stop: str) -> bool:
+        ends = (stop[at:] for at in range(len(stop) - 1) if stop[at : at + 2] in firsts)
+        return any(word in stop for word in words) or any(
+            name.startswith(end) for end in ends for name in special_names
+        )
+
+    return [*filter(is_hidden, stops)]
 
 
 def longest_beginning(text: str, words: Iterable[str]) -> int:
