@@ -32,8 +32,9 @@ from meshinfer.cli.options import (
 from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.pulling import get_model, mesh_offer, pull_by_agent
 from meshinfer.cli.shell_completion import known_models, mesh_models
-from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.cli.terminal import Table, err, out, print_json, printable, warn
 from meshinfer.models.formats.extras import install_command, installed_extras
+from meshinfer.system.file_names import typed_path
 from meshinfer.system.terminal import is_terminal
 from meshinfer.transport.home_lock import api_of
 
@@ -199,6 +200,7 @@ def pull_model(
     from meshinfer.cli.autostart import keep_name, model_to_pull
     from meshinfer.cli.forms import with_form
     from meshinfer.models.catalogue import alias_of, open_alias
+    from meshinfer.models.pull import is_path
 
     update_selected(None, home)
     place, meant = home_or_default(home), model_to_pull(what, home, api_key)
@@ -229,6 +231,14 @@ def pull_model(
         with_form(alias, pull_one, api_of(place), api_key, home, offers_llama=True, must_fit=True)
     else:
         pull_one(meant)
+    if is_path(what):
+        _note_modelfile(Path(typed_path(what)).expanduser())
+
+
+def _note_modelfile(pulled: Path) -> None:
+    """Tools such as Unsloth export a Modelfile with the weights, and a pull does not read it."""
+    for file in sorted((pulled if pulled.is_dir() else pulled.parent).glob("[Mm]odelfile*"))[:1]:
+        warn(f"Not used: {file.name}. `meshinfer create NAME -f {file}` applies it.")
 
 
 def _note_other_form(model_id: ModelId, home: Path, api_key: str) -> None:

@@ -169,7 +169,7 @@ class _Pull:
             held = store.manifest(model_id)
             if self.only_updates and not (held and held.provenance.follows):
                 raise Stopped(f"{model_id} was deleted or pulled during its update")
-            if held:
+            if held and not self.only_updates:
                 _require_same(origin, held)
             base = _absolute(base) or (held.provenance.base if held else "")
             intact = store.intact_files(model_id, self.watch) if held else {}
@@ -197,7 +197,10 @@ class _Pull:
                     raise BadInput(f"{error.filename} cannot be read", do="check its permissions") from error
                 raise
             provenance = self._provenance(held, origin, state, base, is_base=is_base)
-            if held and is_intact and state == held.provenance.state:
+            is_unchanged = held is not None and state == held.provenance.state
+            if held and origin != held.origin and (not is_intact or any(at.is_symlink() for at, _ in intact.values())):
+                is_unchanged &= not is_absolute(origin)  # its links still lead into the store that has moved
+            if held and is_intact and is_unchanged:
                 if self.trust_code:
                     store.trust_code(model_id)
                 return store.confirm(model_id, provenance)
@@ -210,8 +213,7 @@ class _Pull:
                 mesh_extras=self.mesh_extras,
                 mesh_memory_bytes=self.mesh_memory_bytes,
             )
-            is_repair = held is not None and state == held.provenance.state
-            info = self._store(source, staging, held.info if held and is_repair else None)
+            info = self._store(source, staging, held.info if held and is_unchanged else None)
         if base and not self.bases:
             self.notify(f"{model_id} is not an adapter alone, so --base has no effect.")
         if (
@@ -220,7 +222,7 @@ class _Pull:
             and has_projector(info) > has_projector(held.info)
         ):
             self.notify(f"{model_id} now has its image projector.")
-        elif held and held.info.files != info.files and not is_repair:
+        elif held and held.info.files != info.files and not is_unchanged:
             self.notify(f"The source of {model_id} has changed; the new version replaces the stored one.")
         elif held and not is_intact:
             self.notify(f"{model_id} was damaged and is repaired.")

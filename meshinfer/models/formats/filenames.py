@@ -21,6 +21,7 @@ GGUF_VOCABULARY = "tokenizer.gguf"
 """The vocabulary of a GGUF model, without tensors (`text.gguf.files`)."""
 PROJECTOR = "mmproj.gguf"
 """The vision encoder of a GGUF model (`models.formats.projector`)."""
+JINJA_FILE = "chat_template.jinja"
 WEIGHTS_INDEX = "model.safetensors.index.json"
 MANIFEST = "meshinfer.json"
 MODULES = "modules.json"
@@ -42,7 +43,7 @@ WEIGHTS_PATTERN = "model*.safetensors"
 TEXT_FILES = (
     TOKENIZER,
     "tokenizer_config.json",
-    "chat_template.jinja",
+    JINJA_FILE,
     "chat_template.json",
     "generation_config.json",
     "special_tokens_map.json",

@@ -83,10 +83,15 @@ def chosen_projector(names: Collection[str], model: str, others: Collection[str]
         return distance(name), name.rpartition("/")[0] != folder, place, name
 
     best = min(filter(is_projector, names), key=rank, default=None)
-    strangers = {_stem(other) for other in others} - {own}
+    strangers = other_models(model, others)
     if best is None or (strangers and (distance(best) > 1 or _stem(best) in strangers)):
         return None
     return best
+
+
+def other_models(model: str, names: Collection[str]) -> set[str]:
+    """The stems of those `names` that are no other quantisation or part of the file `model`."""
+    return {_stem(name) for name in names} - {_stem(model)}
 
 
 def _stem(name: str) -> str:

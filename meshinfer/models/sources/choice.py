@@ -29,7 +29,7 @@ from meshinfer.models.sources.hub_address import HUB_PREFIXES, is_tagged, reposi
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.ollama_store import OllamaModel, ollama_models_in, read_ollama_manifest
-from meshinfer.models.sources.other_stores import OLLAMA, find_model
+from meshinfer.models.sources.other_stores import OLLAMA, find_model, has_moved
 from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
@@ -164,13 +164,15 @@ def source_at(
 
 
 def is_same_place(one: str, other: str) -> bool:
-    """Whether two origins are paths of the same model: through links, in two revisions in the hub's cache, or in
-    both of Ollama's trees.
+    """Whether two origins are paths of the same model: through links, in two revisions in the hub's cache, in
+    both of Ollama's trees, or before and after a store has moved.
     """
     if not (is_absolute(one) and is_absolute(other)):
         return False
     one, other = in_first_tree(one), in_first_tree(other)  # in the second, the copies of a model link to one blob
-    return Path(one).resolve() == Path(other).resolve() or _REVISION.sub("", one) == _REVISION.sub("", other)
+    if Path(one).resolve() == Path(other).resolve() or _REVISION.sub("", one) == _REVISION.sub("", other):
+        return True
+    return has_moved(Path(one), Path(other)) or has_moved(Path(other), Path(one))
 
 
 def _held(name: str, store: ModelStore) -> Manifest | None:

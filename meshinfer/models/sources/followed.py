@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError
@@ -10,7 +11,14 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.manifest import FollowedSource
 from meshinfer.models.sources.ollama_store import present_manifest, read_ollama_manifest
-from meshinfer.models.sources.other_stores import HUB_CACHE, OLLAMA, FoundModel, lm_studio_folders, newest_snapshot
+from meshinfer.models.sources.other_stores import (
+    HUB_CACHE,
+    OLLAMA,
+    FoundModel,
+    lm_studio_folders,
+    newest_snapshot,
+    store_roots,
+)
 
 
 def followed_source(found: FoundModel) -> FollowedSource:
@@ -30,7 +38,28 @@ def source_now(known: FollowedSource) -> FollowedSource | None:
 
     A store that is unreadable or missing as a whole counts as unchanged: its disk may be disconnected. So does one of
     Ollama with a damaged manifest or an unknown layout.
+
+    The store may have moved. A folder that the user has chosen since then counts if it has the model. A default folder
+    counts only if the model is gone from the old one, and that is not a chosen one whose disk is missing.
     """
+    now, old = _at_its_place(known), _store_of(known)
+    chosen, usual = store_roots(known.program)
+    roots = chosen[: chosen.index(old)] if old in chosen else chosen + ([] if now and now is not known else usual)
+    for root in roots:
+        if root != old:
+            moved = {name: str(root / Path(getattr(known, name)).relative_to(old)) for name in ("root", "path")}
+            there = replace(known, **moved, root_inode=0)
+            if (found := _at_its_place(there)) and found is not there:
+                return found
+    return now
+
+
+def _store_of(known: FollowedSource) -> Path:
+    return Path(known.root).parent if known.program == OLLAMA else Path(known.root)
+
+
+def _at_its_place(known: FollowedSource) -> FollowedSource | None:
+    """As `source_now`. The result is `known` itself if the store cannot be read."""
     path = Path(known.path)
     try:
         if known.program == OLLAMA:
@@ -66,8 +95,9 @@ def snapshot_of(path: Path) -> Path:
 def _state(program: str, path: Path) -> str:
     if program == OLLAMA:
         return digest_hex(path.read_bytes())  # it lists the digests of all files
-    # Beside a GGUF file are its other parts and its projector.
-    files = named_files(path) if path.is_dir() else [path, *sorted(filter(Path.exists, path.parent.glob("*.gguf")))]
+    # Beside a GGUF file are its other parts, its projector and its template.
+    beside = (each for kind in ("*.gguf", "*.jinja") for each in sorted(filter(Path.exists, path.parent.glob(kind))))
+    files = named_files(path) if path.is_dir() else [path, *beside]
     if not files:
         raise FileNotFoundError(0, "no files", str(path))
     statuses = ((file.name, file.stat()) for file in files)

@@ -1,10 +1,12 @@
 """Pulls a model from a GGUF file, or from all files of a split one. The files are stored as they are, with its projector.
 
-Config, tokenizer and chat template are derived from the header, before any weights are copied or downloaded.
+Config, tokenizer and chat template are derived from the header, before any weights are copied or downloaded. A Jinja
+template beside a local file replaces the header's.
 """
 
 from __future__ import annotations
 
+import filecmp
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,18 +21,27 @@ from meshinfer.models.catalogue import instead_of
 from meshinfer.models.digests import verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.extras import require_extra
-from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_text_file
-from meshinfer.models.formats.gguf import gguf_parts, read_header, read_model_header, stored_gguf, stored_gguf_names
+from meshinfer.models.formats.filenames import CONFIG, JINJA_FILE, PROJECTOR, is_text_file
+from meshinfer.models.formats.gguf import (
+    gguf_parts,
+    name_of_whole,
+    read_header,
+    read_model_header,
+    stored_gguf,
+    stored_gguf_names,
+)
 from meshinfer.models.formats.gguf_mlx import mlx_refusal
-from meshinfer.models.formats.projector import Projector, chosen_projector
+from meshinfer.models.formats.projector import Projector, chosen_projector, other_models
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.local_files import blob_digest, state_of, take_file
+from meshinfer.models.sources.local_files import blob_digest, make_plain, state_of, take_file
+from meshinfer.models.sources.ollama_store import ollama_models_in
 from meshinfer.models.sources.quantisations import is_model, typed_name
 from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import is_readable, move, remove, remove_tree
 
+_SETTINGS = ("chat_template.json", "tokenizer_config.json", "generation_config.json")
 _OTHER_FILES_BYTES = 64 * 1024**2
 """An upper bound for the size of the tokenizer and the config."""
 
@@ -47,9 +58,10 @@ class GgufSource:
         """See `ChangingSource`."""
         del watch
         version = self._version()
-        if held and not held.provenance.state and held.source.endswith(version):  # all that earlier releases recorded
+        texts = texts_beside(self.file)
+        if held and not (held.provenance.state or texts) and held.source.endswith(version):  # as 0.2.0 recorded it
             return ""
-        return state_of([*gguf_parts(self.file), *filter(None, [_projector_beside(self.file)])])
+        return state_of([*gguf_parts(self.file), *filter(None, [_projector_beside(self.file)]), *texts])
 
     def _version(self) -> str:
         if not self.file.is_file():
@@ -60,16 +72,53 @@ class GgufSource:
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Take the file. Raises as `take_gguf`, or BadInput if there is no such file."""
         staging.begin(f"gguf {self.file}{self._version()}")
-        return take_gguf(gguf_parts(self.file), staging, watch, _projector_beside(self.file))
+        promised = take_gguf(gguf_parts(self.file), staging, watch, _projector_beside(self.file))
+        _take_template(self.file, staging, watch)
+        return promised
+
+
+def _names_beside(file: Path) -> list[str]:
+    try:
+        return sorted(path.name for path in file.parent.iterdir() if path.is_file() and is_readable(path))
+    except OSError:
+        return []
 
 
 def _projector_beside(file: Path) -> Path | None:
-    try:
-        names = [path.name for path in file.parent.iterdir() if path.is_file() and is_readable(path)]
-    except OSError:
-        return None
+    if file.name.startswith("sha256-"):  # Ollama's files have no names
+        models = (each for each in ollama_models_in(file.parent.parent) if each.blobs("model") == [file])
+        return next((blob for each in models for blob in each.blobs("projector") if blob.exists()), None)
+    names = _names_beside(file)
     name = chosen_projector(names, file.name, others=list(filter(is_model, names)))
     return file.with_name(name) if name else None
+
+
+def texts_beside(file: Path) -> list[Path]:
+    """The templates and settings in a GGUF file's folder, which a user may expect to apply."""
+    return [file.with_name(name) for name in _names_beside(file) if name in _SETTINGS or ".jinja" in name.casefold()]
+
+
+def _take_template(file: Path, staging: PartialModel, watch: ProgressObserver) -> None:
+    """`NAME.jinja` counts, or else `chat_template.jinja` if the folder has no other model. A note names the other texts."""
+    names, own = _names_beside(file), f"{name_of_whole(file)}.jinja"
+    is_alone = not other_models(file.name, list(filter(is_model, names)))
+    # Notepad adds `.txt`, and Windows and macOS ignore the case.
+    texts = {path.name.casefold().removesuffix(".txt"): path for path in texts_beside(file)}
+    if template := texts.pop(own.casefold(), None) or (texts.pop(JINJA_FILE, None) if is_alone else None):
+        take_file(template, JINJA_FILE, staging, watch)
+        make_plain(staging.files / JINJA_FILE)
+        staging.notes[:] = [note for note in staging.notes if "has no chat template" not in note]
+        staging.notes.append(f"The chat template is {template.name}, instead of the GGUF file's.")
+    derived = {path.name: path for path in staging.files.iterdir() if path.name in _SETTINGS}
+    unused = [
+        path.name
+        for name, path in texts.items()
+        if (is_alone or name == JINJA_FILE)
+        and not (name in derived and filecmp.cmp(path, derived[name], shallow=False))
+    ]
+    if unused:
+        hint = "" if template else f" To replace the GGUF file's chat template, save one as {own}."
+        staging.notes.append(f"Not used: {', '.join(unused[:5])}.{hint}")
 
 
 def take_gguf(

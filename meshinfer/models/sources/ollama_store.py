@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 from urllib.parse import quote
@@ -107,10 +108,16 @@ class _Manifest(msgspec.Struct):
 
 def ollama_models() -> Iterator[OllamaModel]:
     """The models in all of Ollama's stores on this machine that this user can read."""
-    services = (root for root in _SERVICE_ROOTS if Path(root).is_absolute())  # on Windows, anybody could create them
+    for root in dict.fromkeys(chain(*ollama_roots())):
+        yield from ollama_models_in(root)
+
+
+def ollama_roots() -> tuple[list[Path], list[Path]]:
+    """The stores that the user has chosen, and the default ones, each in the order of precedence."""
     named = os.environ.get("OLLAMA_MODELS", "").strip().strip('"')  # cmd's `set` keeps quotes, and Ollama drops them
-    for root in dict.fromkeys(filter(None, (_chosen_in_ollama_app(), named, "~/.ollama/models", *services))):
-        yield from ollama_models_in(Path(root).expanduser().absolute())
+    chosen = [Path(root).expanduser().absolute() for root in (_chosen_in_ollama_app(), named) if root]
+    services = filter(Path.is_absolute, map(Path, _SERVICE_ROOTS))  # on Windows, anybody could create them
+    return chosen, [Path("~/.ollama/models").expanduser().absolute(), *services]
 
 
 def _chosen_in_ollama_app() -> str:

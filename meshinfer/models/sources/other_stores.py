@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
@@ -25,7 +26,7 @@ from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.runnable import check_config, check_names, named_files
 from meshinfer.models.lineage import distinct_id, lineage_at
 from meshinfer.models.ollama_names import LATEST, id_part, in_first_tree, ollama_id, without_host
-from meshinfer.models.sources.ollama_store import ollama_models, read_ollama_manifest
+from meshinfer.models.sources.ollama_store import ollama_models, ollama_roots, read_ollama_manifest
 from meshinfer.models.sources.quantisations import chosen_files, is_model, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import ModelStore
 
@@ -155,6 +156,26 @@ def hub_cache() -> Path:
     return Path(os.path.expandvars(cache)).expanduser().absolute()
 
 
+def store_roots(program: str) -> tuple[list[Path], list[Path]]:
+    """Where a program keeps its models now: the folders that the user has chosen, and its default ones."""
+    if program == OLLAMA:
+        return ollama_roots()
+    if program == HUB_CACHE:
+        usual = [Path.home() / ".cache" / "huggingface" / "hub"]
+        return [root for root in [hub_cache()] if root not in usual], usual
+    usual = [home / "models" for home in _lm_studio_homes()]
+    return [root for root in lm_studio_folders() if root not in usual], usual
+
+
+def has_moved(old: Path, new: Path) -> bool:
+    """Whether a model is gone from `old`, and a program's store has it under the same name at `new`."""
+    if os.path.lexists(old):
+        return False
+    roots = (root for program in (OLLAMA, LM_STUDIO, HUB_CACHE) for root in chain(*store_roots(program)))
+    names = (new.relative_to(root).parts for root in roots if root in new.parents)
+    return any(old.parts[-len(name) :] == name for name in names)
+
+
 def newest_snapshot(repository: Path) -> Path | None:
     """In a repository's directory in the hub's cache: the files of its main branch, or else those downloaded last."""
     with suppress(OSError, UnicodeDecodeError):
@@ -175,12 +196,16 @@ def _of_ollama() -> Iterator[FoundModel]:
             yield FoundModel(model.name, model_id, OLLAMA, model.manifest, size_bytes, model.problem)
 
 
-def lm_studio_folders() -> Iterator[Path]:
-    """The folders in which LM Studio may keep its models."""
+def _lm_studio_homes() -> list[Path]:
     homes = [Path.home() / ".lmstudio", Path.home() / ".cache" / "lm-studio"]
     with suppress(OSError, UnicodeDecodeError):
         homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text(encoding="utf-8-sig").strip()))
-    for home in homes:
+    return homes
+
+
+def lm_studio_folders() -> Iterator[Path]:
+    """The folders in which LM Studio may keep its models."""
+    for home in _lm_studio_homes():
         with suppress(MeshinferError, OSError):
             if isinstance(chosen := read_json(home / "settings.json").get("downloadsFolder"), str):
                 yield Path(chosen).expanduser()

@@ -484,3 +484,34 @@ def test_two_names_of_ollama_never_share_an_id(user: Path, store: ModelStore):
     assert found is not None
     assert (weights_of(store, POCKET), weights_of(store, found.model_id)) == (b"\2", b"\3")
     assert stored_settings(store.path(found.model_id)).parameters == {"stop": ["x"]}
+
+
+@pytest.mark.parametrize(
+    ("beside", "template", "note"),
+    [
+        ({"chat_template.jinja": b"\xef\xbb\xbfa\r\nb", "tiny-F16.gguf": GGUF}, "a\nb", "is chat_template.jinja"),
+        ({"Chat_Template.jinja.txt": b"a"}, "a", "is Chat_Template.jinja.txt"),
+        ({"tiny-Q8_0.jinja": b"a", "chat_template.jinja": b"b", "other.gguf": GGUF}, "a", "Not used: chat_template"),
+        ({"chat_template.jinja": b"a", "other.gguf": GGUF}, None, "save one as tiny-Q8_0.jinja"),
+        ({"generation_config.json": b'{"top_k": 1}'}, None, "Not used: generation_config.json"),
+    ],
+)
+def test_a_template_beside_a_gguf_file_applies_or_is_named(
+    tmp_path: Path, store: ModelStore, beside: dict[str, bytes], template: str | None, note: str
+) -> None:
+    write(tmp_path / "folder", {"tiny-Q8_0.gguf": GGUF + b"\1"})
+    get(store, tmp_path / "folder" / "tiny-Q8_0.gguf", MINE)
+    write(tmp_path / "folder", beside)
+    assert note in get(store, tmp_path / "folder" / "tiny-Q8_0.gguf", MINE)
+    stored = store.path(MINE) / "chat_template.jinja"
+    assert (stored.read_text() if stored.exists() else None) == template
+
+
+def test_ollamas_blob_brings_its_projector_but_no_settings(
+    user: Path, store: ModelStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.gguf.accepts_projector", lambda *_: True)
+    blobs = in_ollama(user, system=b"Ahoy", projector=GGUF + b"\7").parents[4] / "blobs"
+    get(store, next(each for each in blobs.iterdir() if each.read_bytes() == GGUF + b"\1"), MINE)
+    assert (store.path(MINE) / "mmproj.gguf").read_bytes() == GGUF + b"\7"
+    assert "Ahoy" not in "".join(each.read_text() for each in store.path(MINE).glob("*_config.json"))
