@@ -16,7 +16,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_wait
 from meshinfer.text.completion import TextDelta
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import Continuation, TextSide
 from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts
 from meshinfer.wire.requests import FinishReason, Generated, Waiting
 
@@ -72,7 +72,7 @@ class GenerationInput:
     model_id: ModelId
     messages: tuple[Mapping[str, Any], ...] = ()
     """In the format that chat templates expect, except for contents with images (`images.parts`)."""
-    continues_last: bool = False
+    continues_last: Continuation = False
     """If the last message is from the assistant, continue it. Otherwise a new completion follows it."""
     template_arguments: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Further variables for the chat template, such as `enable_thinking`."""
@@ -119,6 +119,16 @@ class GenerationInput:
     """A sentence for the client about each part of its request that the model does not get."""
     thinking_budget: int | None = None
     """The reasoning is closed after this many tokens. None: no limit."""
+    template: str = ""
+    """A Go template that replaces the model's."""
+    shows_prompt: bool = False
+    """The completion is the prompt, as the model gets it. Needs `max_new_tokens=0`."""
+
+    @property
+    def continues_response(self) -> bool:
+        """Whether the completion continues the text of the last message."""
+        last = self.messages[-1] if self.continues_last and self.messages else {}
+        return last.get("role") == "assistant" and bool(last.get("content")) and not last.get("tool_calls")
 
     @property
     def answers(self) -> int:

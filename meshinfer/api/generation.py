@@ -33,9 +33,10 @@ from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
-from meshinfer.api.model_defaults import stored_settings, with_defaults
+from meshinfer.api.model_defaults import configured_text, with_defaults
 from meshinfer.api.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
+from meshinfer.api.sampling_options import with_penalty_factor
 from meshinfer.api.structured_output import OutputCheck
 from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budget
 from meshinfer.api.truncation import can_drop_turns, prompt_budget
@@ -122,7 +123,7 @@ class Generation:
         """See `GenerateRequest.stores_cache`."""
         self.own_settings = ModelSettings()
         """The settings of the own model that the request names."""
-        self.dates, self.recent_prompts = ConversationDates(), RecentPrompts()
+        self.dates, self.recent_prompts, self.told = ConversationDates(), RecentPrompts(), set[tuple[str, str]]()
         """An agent replaces them by those that its requests share."""
         self.given: Mapping[str, Any] = ask.sampling
         """The parameters that the request sets itself (`model_defaults`)."""
@@ -262,9 +263,9 @@ class Generation:
         if not ask.unload:  # `ollama stop` asks for it in this way
             require_language_model(card)
         directory = await self._backend.text_directory(ask.model_id)
-        model = await self._library.get(directory)
-        own = self.own_settings.over(await trio.to_thread.run_sync(stored_settings, directory, abandon_on_cancel=True))
+        model, own = await configured_text(self._library, directory, self.own_settings, ask.template)
         ask = self.ask = with_defaults(ask, own, self.given, model.usual_sampling)
+        self._tell_of_template(model)
         seed = self._random_bits(63) if ask.seed is None else ask.seed
         usable = await self._backend.usable_context(ask.model_id)
         # Without `num_ctx`, the context follows the conversation.
@@ -320,7 +321,7 @@ class Generation:
                     "logit_bias", f"'logit_bias' names token {token_id}", expected=f"ids below {card.vocab_size}"
                 )
 
-        sampling = model.sampling_with(ask.sampling)
+        sampling = with_penalty_factor(model.sampling_with(ask.sampling))
         if ask.dry_breakers:
             breakers = partial(model.breaker_bits, ask.dry_breakers)
             sampling["dry_breakers"] = await trio.to_thread.run_sync(breakers, abandon_on_cancel=True)
@@ -361,6 +362,19 @@ class Generation:
         goes_on = has_next_turn(ask) and ask.tools is dated.tools  # withdrawn tools mean a summary
         turn = NextTurn(dated, model, prompts_of, card.needs_snapshots) if goes_on else None
         return PreparedSessions(model, tuple(requests), echoes, ask.stops, await self._thinking_budget(model), turn)
+
+    def _tell_of_template(self, model: TextSide) -> None:
+        """Warn once for each model if its TEMPLATE does not do what this request expects."""
+        ask = self.ask
+        if not ask.messages or ask.is_raw or ask.only_counted:
+            return
+        applies = {"chat": True, "tools": ask.tools, "system": any(each["role"] == "system" for each in ask.messages)}
+        applies["think"] = "enable_thinking" in ask.template_arguments
+        for occasion, note in model.template_notes.items():
+            if applies.get(occasion) and (ask.model_id, note) not in self.told:
+                self.told.add((ask.model_id, note))
+                self.warnings.append(note)
+                log.info("%s: %s", ask.model_id, note)
 
     def _too_long(self, tokens: int, usable: int, card: ModelCard, *, about: bool = False) -> ContextExceeded:
         ask = self.ask
@@ -439,7 +453,7 @@ class Generation:
             tools=tools.definitions if tools and tools.usable else (),
             parallel_calls=tools is None or tools.parallel,
             stop_token_ids=request.stop_token_ids,
-            continues=bool(self.ask.prompts),
+            continues=bool(self.ask.prompts) or self.ask.continues_response or prepared.model.has_bare_template,
             streams_calls=self.ask.streams_calls,
             has_grammar=bool(request.grammar),
         )

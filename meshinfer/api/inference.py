@@ -83,7 +83,7 @@ class InferenceApi:
         self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
         self._dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
-        self._recent_prompts = RecentPrompts()
+        self._recent_prompts, self._told = RecentPrompts(), set[tuple[str, str]]()
 
     def routes(self) -> list[Route]:
         adapters = {**ADAPTERS, "/v1/responses": self._responses.adapt}
@@ -133,7 +133,7 @@ class InferenceApi:
                 images=self._images,
                 client_key_id=key_id,
             )
-            generation.dates, generation.recent_prompts = self._dates, self._recent_prompts
+            generation.dates, generation.recent_prompts, generation.told = self._dates, self._recent_prompts, self._told
             generation.given = given_parameters(given)
             if meant:
                 generation.own_settings = meant.settings

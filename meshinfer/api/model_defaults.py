@@ -18,20 +18,24 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import trio
 
 from meshinfer.api.billing_line import without_billing_lines
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import without_images
-from meshinfer.api.ollama.request import Options, think_arguments
+from meshinfer.api.ollama.options import Options, with_penalty_window
+from meshinfer.api.ollama.request import think_arguments
 from meshinfer.api.openai.completions import DEFAULT_MAX_TOKENS
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import positive_limit, refuse_misspelt, without_nulls
-from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.sampling_options import SYNONYMS, supported_sampling, with_sampling
 from meshinfer.api.validation import validated
 from meshinfer.base.errors import BadInput
 from meshinfer.models.modelfile import OTHER_NAMES, PARAMETERS, STORED_KEY, Modelfile
 from meshinfer.text.files import read_object
+from meshinfer.text.interface import TextSide
+from meshinfer.text.library import TextLibrary
 from meshinfer.wire.model_records import ModelSettings
 
 _NAMES = {**SYNONYMS, **OTHER_NAMES, **{name: name for name in PARAMETERS}}
@@ -56,19 +60,19 @@ def with_defaults(
         return ask
     sampling = {name: value for name, value in ask.sampling.items() if name in given or name not in suggested}
     ask = _with_conversation(replace(ask, sampling=sampling), settings)
-    if not settings.parameters:
+    if not (parameters := settings.options):
         return ask
-    own = validated(Options, {name: value for name, value in settings.parameters.items() if name not in given})
+    own = validated(Options, {name: value for name, value in parameters.items() if name not in given})
     # Both together, because a request may tune a sampler that the model switches on.
-    options = validated(SamplingOptions, supported_sampling(settings.parameters | dict(given), ()))
+    options = validated(Options, supported_sampling(with_penalty_window(parameters) | dict(given), ()))
     has_own_limit = own.num_predict and ask.max_new_tokens in {None, DEFAULT_MAX_TOKENS}  # not to load or to count
     return replace(
         with_sampling(ask, options),
-        seed=own.seed if own.seed is not None and own.seed >= 0 else ask.seed,
+        seed=ask.seed if own.seed is None or own.seed == -1 else own.seed % 2**64,
         stops=ask.stops or tuple(own.stop or ()),
         max_new_tokens=positive_limit(own.num_predict) if has_own_limit else ask.max_new_tokens,
         context_tokens=ask.context_tokens or positive_limit(own.num_ctx),
-        template_arguments=_with_thinking(ask.template_arguments, settings.parameters.get("think"), "think" in given),
+        template_arguments=_with_thinking(ask.template_arguments, parameters.get("think"), "think" in given),
     )
 
 
@@ -96,6 +100,19 @@ def _with_thinking(arguments: Mapping[str, Any], think: Any, is_given: bool) -> 
     if is_given and (asked := [arguments[name] for name in _THINK_SWITCHES if name in arguments]):
         return {**own, **arguments} if all(asked) else arguments
     return {**own, **arguments, **switches}
+
+
+async def configured_text(
+    library: TextLibrary, directory: Path, own: ModelSettings, template: str = ""
+) -> tuple[TextSide, ModelSettings]:
+    """The text side and all settings of a model with `own` settings. A request's `template` replaces its template."""
+    model = await library.get(directory)
+
+    def configured() -> tuple[TextSide, ModelSettings]:
+        recipe = (template, "") if template else own.recipe
+        return model.with_recipe(recipe) if recipe else model, own.over(stored_settings(directory))
+
+    return await trio.to_thread.run_sync(configured, abandon_on_cancel=True)
 
 
 def stored_settings(directory: Path) -> ModelSettings:
@@ -129,7 +146,7 @@ def checked_parameters(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_modelfile(modelfile: Modelfile) -> None:
     """Raises BadInput, with the line, if a parameter is out of range."""
-    for name, value in modelfile.settings.parameters.items():
+    for name, value in modelfile.settings.options.items():
         try:
             checked_parameters({name: value})
         except BadParameter as error:

@@ -25,6 +25,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import KNOWN, companions_among, not_in_mesh, suggested_model
 from meshinfer.models.sources.other_stores import FoundModel
+from meshinfer.wire.model_records import ModelSettings
 
 _Key = TypeVar("_Key")
 _Fact = TypeVar("_Fact")
@@ -108,13 +109,16 @@ class ModelsApi(Endpoints):
             raise not_in_mesh(meant.model_id, (each.model_id for each in held))
         is_listed = name in names_in(self._backend).listed(entry.model_id)
         model = self._public(name if is_listed else meant.name, entry, (await self._facts([entry]))[entry.model_id])
-        stored = await facts_in_time(self._stored_parameters, [entry.model_id])
-        if parameters := stored.get(entry.model_id, {}) | meant.settings.parameters:
+        stored = await facts_in_time(self._stored_settings, [entry.model_id])
+        if parameters := meant.settings.over(stored.get(entry.model_id, ModelSettings())).options:
             model["meshinfer"]["parameters"] = parameters
+        if recipe := meant.settings.recipe:
+            model["meshinfer"] |= {"template": recipe[0], "renderer": recipe[1]}
+            model["meshinfer"]["weights_only"] = meant.settings.is_weights_only
         return JSONResponse(model)
 
-    async def _stored_parameters(self, model_id: ModelId) -> dict[str, Any]:
-        return (await trio.to_thread.run_sync(stored_settings, await self._backend.text_directory(model_id))).parameters
+    async def _stored_settings(self, model_id: ModelId) -> ModelSettings:
+        return await trio.to_thread.run_sync(stored_settings, await self._backend.text_directory(model_id))
 
     @route("GET", "/models", answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:

@@ -167,6 +167,8 @@ def plain_text(messages: Messages) -> str:
 
 def _finished(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
     """Add its grammar and its outline."""
+    if ask.shows_prompt:
+        return replace(prompt, echo=model.prompt_text(prompt.token_ids))
     grammar = grammar_for(ask, model, prompt.token_ids, is_chat=is_chat)
     return replace(prompt, grammar=grammar, outline=model.outline(prompt.token_ids))
 

@@ -85,14 +85,14 @@ def positive_limit(tokens: int | None) -> int | None:
     return tokens if tokens is not None and tokens > 0 else None
 
 
-def _stops(stop: Any) -> Any:
+def stop_list(stop: Any) -> Any:
     """A list without empty texts, which some clients send for "none"."""
     stops = [stop] if isinstance(stop, str) else stop
     return [each for each in stops if each != ""] if isinstance(stops, list) else stops
 
 
 _StopList = Annotated[list[Annotated[str, Field(min_length=1, max_length=1000)]], Field(max_length=MAX_STOPS)]
-StopStrings = Annotated[_StopList, BeforeValidator(_stops, json_schema_input_type=_StopList | str)]
+StopStrings = Annotated[_StopList, BeforeValidator(stop_list, json_schema_input_type=_StopList | str)]
 
 
 def without_nulls(value: Mapping[str, Any]) -> dict[str, Any]:

@@ -164,6 +164,15 @@ def with_sampling(ask: GenerationInput, options: SamplingOptions) -> GenerationI
     )
 
 
+def with_penalty_factor(sampling: Mapping[str, Any]) -> dict[str, Any]:
+    """`sampling` with penalties in the range of `wire.records.Sampling`. Ollama's may be larger than 2."""
+    penalties = {name: sampling.get(name, 0.0) for name in ("presence_penalty", "frequency_penalty")}
+    if (largest := max(map(abs, penalties.values()))) <= 2:
+        return dict(sampling)
+    scaled = {name: 2 * (value / largest) for name, value in penalties.items()}
+    return {**sampling, **scaled, "penalty_factor": largest / 2}
+
+
 def first_budget(*given: Any) -> int | None:
     """The first of these values that limits the reasoning."""
     return next((each for each in given if type(each) is int and each >= 0), None)

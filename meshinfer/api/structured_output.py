@@ -50,8 +50,6 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     # A client that names one function expects one call of it.
     parallel = tools is not None and tools.parallel and tools.only is None
     thinks = (ask.template_arguments or {}).get("enable_thinking") is not False
-    last = ask.messages[-1] if ask.continues_last and ask.messages else {}
-    continues = last.get("role") == "assistant" and bool(last.get("content")) and not last.get("tool_calls")
     grammar = answer_grammar(
         model,
         prompt_ids,
@@ -59,7 +57,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
         tools=definitions,
         parallel_calls=parallel,
         thinks=thinks,
-        continues=continues,
+        continues=ask.continues_response,
         any_text=asked is None and not must_call,
     )
     if len(grammar) > MAX_GRAMMAR_CHARS:

@@ -16,7 +16,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
 from meshinfer.api.images.parts import sources_in
-from meshinfer.api.model_defaults import given_parameters, stored_settings, with_defaults
+from meshinfer.api.model_defaults import configured_text, given_parameters, with_defaults
 from meshinfer.api.model_lookup import up_to_date, usable_model
 from meshinfer.api.model_names import MeantModel
 from meshinfer.api.models import facts_in_time
@@ -89,9 +89,9 @@ class TokenisingApi(Endpoints):
     @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:
         """The tokens of a text or a conversation."""
-        body, meant, model = await self._read(request, _TokenizeBody)
+        body, meant, _ = await self._read(request, _TokenizeBody)
         model_id, directory = meant.model_id, await self._backend.text_directory(meant.model_id)
-        own = meant.settings.over(await trio.to_thread.run_sync(stored_settings, directory))
+        model, own = await configured_text(self._library, directory, meant.settings)
         context = await self._backend.usable_context(model_id)
         token_ids = await trio.to_thread.run_sync(_token_ids, body, model_id, model, own, abandon_on_cancel=True)
 

@@ -39,32 +39,40 @@ def create(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
 ) -> None:
-    """Create a model from a Modelfile: a system prompt and parameters on existing weights. Every laptop knows it."""
+    """Create a model from a Modelfile: a system prompt, a template and parameters on existing weights. Every laptop knows it."""
     from meshinfer.api.model_names import own_name
+    from meshinfer.api.ollama.options import clamping_notes
     from meshinfer.cli.autostart import is_home_agent, provide_agent, provide_model
+    from meshinfer.models.modelfile import WEIGHTS_ONLY
     from meshinfer.models.sources.local_files import blob_digest
 
     name = own_name(name)
     modelfile, folder = _read(file)
-    for note in modelfile.notes:
+    for note in (*modelfile.notes, *clamping_notes(modelfile.settings.options)):
         warn(note)
-    path = _path_in(modelfile, folder)
+    path, named = _path_in(modelfile, folder), modelfile.base.removesuffix(WEIGHTS_ONLY)
     url, is_new = provide_agent(api, home, api_key), False
     try:
-        if path and is_home_agent(url, home) and not blob_digest(path):
+        # A file in the hub's cache keeps its repository's name. One of Ollama must not become one of Ollama's models.
+        if path and is_home_agent(url, home) and not (blob_digest(path) and path.suffix):
             base, is_new = _store(path, home_or_default(home), api_key)
-        elif not path and (known := mesh_names(url, api_key).exact(modelfile.base)):  # also unlisted weights
+        elif not path and (known := mesh_names(url, api_key).exact(named)):  # also unlisted weights
             base = known.name
         else:
-            base = provide_model(str(path or modelfile.base), url, api_key, home)
+            base = provide_model(str(path or named), url, api_key, home)
     except (BadInput, UnknownModel) as error:
         raise BadInput(f"{modelfile.places['FROM']}: {error.what}", expected=error.expected, do=error.do) from error
-    settings = modelfile.settings
-    messages = [{"role": role, "content": content} for role, content in settings.messages]
-    wish = {"system": settings.system, "parameters": settings.parameters, "license": settings.license}
-    post_and_wait(
-        url, api_key, "/api/create", wish | {"model": name, "from": base, "messages": messages, "stream": False}
-    )
+    settings, (template, renderer) = modelfile.settings, modelfile.settings.recipe or ("", "")
+    wish = {
+        "model": name,
+        "from": base + WEIGHTS_ONLY if path or named != modelfile.base else base,
+        "messages": [{"role": role, "content": content} for role, content in settings.messages],
+        "system": settings.system,
+        "template": template,
+        "renderer": renderer,
+        "license": settings.license,
+    }
+    post_and_wait(url, api_key, "/api/create", wish | {"parameters": settings.options, "stream": False})
     if is_new:  # this only unlists the weights: they then go with the last name that needs them
         delete(url, api_key, f"/models/{base}")
     err.print(printable(f"Created {name} from {path or base}."), markup=False, soft_wrap=True)
@@ -105,7 +113,20 @@ def _read(file: str) -> tuple[Modelfile, Path]:
         raise BadInput(f"the encoding of {called} is unknown", do="save it as UTF-8")
     modelfile = parse_modelfile(text, called)
     check_modelfile(modelfile)
+    _check_template(modelfile)
     return modelfile, folder
+
+
+def _check_template(modelfile: Modelfile) -> None:
+    """Before the weights are copied or downloaded."""
+    from meshinfer.text.ollama_templates import compiled_template
+
+    template, renderer = modelfile.settings.recipe or ("", "")
+    try:
+        if template and not renderer and "{%" not in template:  # the agent accepts the model's own Jinja
+            compiled_template(template)
+    except BadInput as error:
+        raise BadInput(f"{modelfile.places['TEMPLATE']}: {error.what}", do=error.do) from None
 
 
 def _as_saved(path: Path) -> Path:
@@ -132,7 +153,8 @@ def _store(path: Path, home: Path, api_key: str) -> tuple[str, bool]:
     from meshinfer.models.progress import ProgressObserver
     from meshinfer.models.sources.choice import ChangingSource, is_same_place, locate, source_at
 
-    store, stem = store_of(home), id_part(path.resolve().name.removesuffix(".gguf")[:64]) or "model"
+    file_name = path.resolve().name.removesuffix(".gguf")[:64]
+    store, stem = store_of(home), "weights" if file_name.startswith("sha256-") else id_part(file_name) or "model"
     some_id, origin = locate(str(path), store, stem, local=True)
     source, state = source_at(some_id, origin), ""
     with suppress(MeshinferError, OSError):  # the pull reports it

@@ -27,6 +27,11 @@ STORED_KEY = "modelfile"
 RECIPE_FILE = "tokenizer_ollama.json"
 """Has the `OllamaRecipe` of such a model. Nodes of all releases pass files named `tokenizer*` to an origin."""
 
+OWN_TEMPLATE = "{# The model's own template: #}"
+"""Ends the lines that add the SYSTEM prompt of such a model to its Jinja template, for nodes of earlier releases."""
+WEIGHTS_ONLY = "@weights"
+"""After a model's name in FROM: only its weights, without its settings. A path always means that."""
+
 RENDERERS: Mapping[str, str] = {
     "qwen3.5": "Qwen3.5",
     "qwen3.8": "Qwen3.8",
@@ -69,10 +74,10 @@ UNUSED_PARAMETERS: Mapping[str, str] = {
 ROLES = ("system", "user", "assistant")
 
 _UNUSED_INSTRUCTIONS: Mapping[str, str] = {
-    **dict.fromkeys(("TEMPLATE", "RENDERER", "PARSER"), "the model's own chat template is used"),
+    "PARSER": "reasoning and tool calls are read in the format of the template",
     "REQUIRES": "it names a version of Ollama",
     "DRAFT": "`meshinfer load MODEL --draft SMALL` chooses a draft model",
-    "FROM": "the first FROM counts, and a projector beside its file is found automatically",
+    "FROM": "the first FROM counts, and its projector is found automatically",
 }
 _INSTRUCTIONS = ("FROM", "SYSTEM", "PARAMETER", "MESSAGE", "LICENSE", "ADAPTER", "TEMPLATE")
 _KINDS: Mapping[type, str] = {int: "a whole number", float: "a number", bool: "true or false", dict: "a JSON object"}
@@ -119,12 +124,17 @@ class Modelfile:
     notes: tuple[str, ...] = ()
     """A sentence for each instruction that is not applied."""
     places: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
-    """File and line of `FROM` and of each parameter, for errors."""
+    """File and line of `FROM`, `TEMPLATE` and each parameter, for errors."""
 
 
 def is_bare(template: str) -> bool:
-    """Whether a Go template adds nothing to the prompt. Ollama has such a one for models without their own."""
-    return "".join(template.split()) in {"", "{{.Prompt}}"}
+    """Whether a Go template adds nothing to the prompt."""
+    return re.sub(r"[\s-]", "", template) in {"", "{{.Prompt}}", "{{.Prompt}}{{.Response}}"}
+
+
+def sized_renderer(renderer: str, billions: float) -> str:
+    """The key in `RENDERERS` for a model with so many weights. Gemma 4's E2B and E4B have a template of their own."""
+    return renderer if renderer != "gemma4" else "gemma4-large" if billions >= 11 else "gemma4-small"
 
 
 def parse_modelfile(text: str, file: str = "Modelfile") -> Modelfile:
@@ -139,10 +149,10 @@ def parse_modelfile(text: str, file: str = "Modelfile") -> Modelfile:
         match instruction:
             case "FROM" if "FROM" not in texts:
                 texts["FROM"], places["FROM"] = value.strip().strip("'"), place
-            case "SYSTEM":
-                if texts.get("SYSTEM"):
-                    notes.append(f"{places['SYSTEM']}: SYSTEM is not applied: a later one replaces it.")
-                texts["SYSTEM"], places["SYSTEM"] = value, place
+            case "SYSTEM" | "TEMPLATE" | "RENDERER":
+                if texts.get(instruction):
+                    notes.append(f"{places[instruction]}: {instruction} is not applied: a later one replaces it.")
+                texts[instruction], places[instruction] = value, place
             case "LICENSE":
                 texts["LICENSE"] = "\n".join(filter(None, (texts.get("LICENSE"), value)))
             case "MESSAGE" if name in ROLES:
@@ -169,14 +179,17 @@ def parse_modelfile(text: str, file: str = "Modelfile") -> Modelfile:
     if not texts.get("FROM"):
         raise BadInput(f"{file} names no model", expected="a line such as `FROM qwen3-8b`")
     settings = ModelSettings(texts.get("SYSTEM", ""), parameters, tuple(messages), texts.get("LICENSE", ""))
+    settings = settings.with_recipe(texts.get("TEMPLATE", ""), texts.get("RENDERER", ""))
     return Modelfile(texts["FROM"], settings, tuple(notes), places)
 
 
 def format_modelfile(base: str, settings: ModelSettings) -> str:
     """The text from which `parse_modelfile` reads these settings."""
-    lines = [f"FROM {base}"]
+    lines, (template, renderer) = [f"FROM {base}{WEIGHTS_ONLY * settings.is_weights_only}"], settings.recipe or ("", "")
+    lines += [f"TEMPLATE {_quoted(template)}"] if template else []
+    lines += [f"RENDERER {renderer}"] if renderer else []
     lines += [f"SYSTEM {_quoted(settings.system)}"] if settings.system else []
-    lines += [f"PARAMETER {line}" for line in format_parameters(settings.parameters)]
+    lines += [f"PARAMETER {line}" for line in format_parameters(settings.options)]
     lines += [f"MESSAGE {role} {_quoted(content)}" for role, content in settings.messages]
     lines += [f"LICENSE {_quoted(settings.license)}"] if settings.license else []
     return "".join(f"{line}\n" for line in lines)

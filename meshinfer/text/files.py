@@ -12,10 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.models.formats.filenames import COMPATIBLE
+from meshinfer.models.modelfile import RECIPE_FILE, OllamaRecipe
 
 MAX_FILE_BYTES = 256 * MIB
 """The largest published tokenizer.json has 34 MB (256,000 tokens and their merges)."""
@@ -57,6 +60,14 @@ def read_object(path: Path) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise CorruptModel(f"{path} holds a {type(value).__name__}", expected="a JSON object")
     return value
+
+
+def stored_recipe(directory: Path) -> OllamaRecipe:
+    """What came with a model from Ollama's store; empty for others. Raises CorruptModel."""
+    try:
+        return msgspec.convert(read_object(directory / RECIPE_FILE), OllamaRecipe)
+    except msgspec.ValidationError as error:
+        raise CorruptModel(f"{directory / RECIPE_FILE} is damaged: {error}", do="pull the model again") from error
 
 
 def tokenizer_time(directory: Path) -> int:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cached_property
-from typing import Any
+from types import MappingProxyType
+from typing import Any, Final, Literal
 
 from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.thinking_switch import ends_after_reasoning
@@ -33,6 +34,15 @@ KEEPS_REASONING: Mapping[str, bool] = {
 """The switches with which chat templates keep the reasoning of earlier turns. Otherwise a user's message rewrites the whole
 run of tool calls before it, which then misses the prefix cache."""
 
+BY_TEMPLATE: Final = "by template"
+Continuation = bool | Literal["by template"]
+"""Whether a final message of the assistant is continued. `BY_TEMPLATE`: yes, but a Go template decides that itself."""
+
+Recipe = Sequence[str]
+"""The TEMPLATE and the RENDERER of a Modelfile; either may be empty."""
+KEPT_RECIPES = 16
+"""Templates of own models and of requests that stay compiled, for each tokenizer."""
+
 EncodedInput = tuple[tuple[int, ...], int, int]
 """The fields of `wire.embeddings.EmbedderInput`, and the number of tokens before truncation."""
 
@@ -52,6 +62,10 @@ class TextSide:
     has_chat_template: bool
     prints_date: bool = False
     """Its chat template reads the clock (`TEMPLATE_TIME`)."""
+    has_bare_template: bool = False
+    """Its template adds nothing, so a completion continues the user's text."""
+    template_notes: Mapping[str, str] = MappingProxyType({})
+    """Where its TEMPLATE does not do what a user expects: in any `chat`, or with `system`, `tools` or `think`."""
     usual_sampling: Mapping[str, Any]
     """What its authors recommend for fields of `wire.records.Sampling`, such as the temperature. May be empty."""
     _special_text: Mapping[int, str]
@@ -60,6 +74,19 @@ class TextSide:
 
     # --- prompts: call these in a thread ----------------------------------------------------------
 
+    def with_recipe(self, recipe: Recipe) -> TextSide:
+        """The same tokenizer with this `recipe`, and without the Modelfile that is stored with the model.
+
+        Raises:
+            BadInput: its template does not compile.
+        """
+        raise NotImplementedError
+
+    def delegated(self, name: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Call a method for a `DelegatedText`."""
+        recipe = options.pop("recipe", None)
+        return getattr(self.with_recipe(recipe) if recipe else self, name)(*arguments, **options)
+
     def render_chat(
         self,
         messages: Sequence[Mapping[str, Any]],
@@ -67,7 +94,7 @@ class TextSide:
         tools: Sequence[Any] | None = None,
         template_arguments: Mapping[str, Any] | None = None,
         most_tokens: int | None = None,
-        continue_last: bool = False,
+        continue_last: Continuation = False,
         cache_salt: str | None = None,
     ) -> tuple[int, ...]:
         """Token ids of a conversation, up to where the assistant's completion begins.
@@ -229,7 +256,12 @@ class TextSide:
 
     def plain_facts(self) -> dict[str, Any]:
         """`for_answers` as values that can be sent."""
-        return self.for_answers() | {"_token_bytes": self._token_bytes.table(), "call_format": asdict(self.call_format)}
+        return self.for_answers() | self.template_facts() | {"_token_bytes": self._token_bytes.table()}
+
+    def template_facts(self) -> dict[str, Any]:
+        """`plain_facts` without the vocabulary."""
+        facts = {name: value for name, value in self.for_answers().items() if not name.startswith("_")}
+        return facts | {"call_format": asdict(self.call_format), "template_notes": dict(self.template_notes)}
 
 
 _FOR_ANSWERS = (
@@ -240,6 +272,8 @@ _FOR_ANSWERS = (
     "answers_in_channels",
     "has_chat_template",
     "prints_date",
+    "has_bare_template",
+    "template_notes",
     "usual_sampling",
     "_special_text",
     "_token_bytes",

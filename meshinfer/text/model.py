@@ -25,15 +25,16 @@ prompt takes up to seconds, so callers do that in a thread. Code that comes with
 
 from __future__ import annotations
 
+import copy
 import re
 import secrets
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from tokenizers import Tokenizer
 
@@ -41,6 +42,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, Missin
 from meshinfer.models.formats.config import longest_context
 from meshinfer.models.formats.extras import LLAMA, installed_extras, require_extra
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
+from meshinfer.models.modelfile import STORED_KEY, is_bare
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template
 from meshinfer.text.deepseek_template import deepseek_template
@@ -53,7 +55,16 @@ from meshinfer.text.go_template.chat import GoChatTemplate
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
-from meshinfer.text.interface import MAX_BIASED_TOKENS, TEMPLATE_TIME, EncodedInput, TextSide
+from meshinfer.text.interface import (
+    BY_TEMPLATE,
+    KEPT_RECIPES,
+    MAX_BIASED_TOKENS,
+    TEMPLATE_TIME,
+    Continuation,
+    EncodedInput,
+    Recipe,
+    TextSide,
+)
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
 from meshinfer.text.ollama_templates import chosen_templates
@@ -74,6 +85,12 @@ _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 
 
 _READS_CLOCK = re.compile(r"\b(strftime_now|datetime|currentDate|yesterdayDate)\b")
 _template_time = ContextVar[datetime | None]("template_time", default=None)
+
+
+class _Templates(NamedTuple):
+    chat: Template | None
+    tools: Template | None = None
+    notes: Mapping[str, str] = {}
 
 
 class TextModel(TextSide):
@@ -109,19 +126,17 @@ class TextModel(TextSide):
         # Earlier releases stored these as ends of gpt-oss's completions, which then stopped after the reasoning.
         inner = [self._tokenizer.token_to_id(name) for name in MESSAGE_ENDS] if self.answers_in_channels else []
         self.stop_token_ids = tuple(each for each in stop_token_ids if each not in inner)[:MAX_STOP_TOKEN_IDS]
-        ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
-        self.infill_stop_ids = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS] if ends else ()
         self._cached_breaker_bits = lru_cache(maxsize=8)(self._breaker_bits)  # a search takes up to a second
         self.max_context_tokens = max_context_tokens
         self.vocab_size = self._tokenizer.size
-        self.has_chat_template = template is not None
-        self.prints_date = any(_READS_CLOCK.search(each.source) for each in (template, tool_template) if each)
         self.usual_sampling = usual_sampling or {}
-        self._template = template
-        self._tool_template = tool_template or template
+        self._use(_Templates(template, tool_template))
+        self._templates_for: Callable[[Recipe | None], _Templates] | None = None
+        """Set by `load`."""
+        self._sampling_of_modelfile: Collection[str] = ()
+        self._variants = lru_cache(maxsize=KEPT_RECIPES)(self._variant)
         self._secret = secret
         self._cache = TokenCache(self._tokenizer.encode_batch, secret)
-        self._image_turns = lru_cache(maxsize=2)(self._turns_with_images)
         self._call_parser = call_parser
         self._begins_chats, self._directory = begins_chats, directory
         self._special_text = self._tokenizer.special_text
@@ -160,23 +175,56 @@ class TextModel(TextSide):
         def template_clock() -> datetime:
             return _template_time.get() or clock()
 
-        chat, tools = _templates(directory, tokenizer_config, defaults, names, template_clock)
-        if chat is None and (source := deepseek_template(str(config.get("model_type")))):
-            chat = ChatTemplate(source, names, template_clock)
+        def templates_for(recipe: Recipe | None) -> _Templates:
+            found = _templates(directory, tokenizer_config, defaults, names, template_clock, recipe)
+            if found.chat is None and (source := deepseek_template(str(config.get("model_type")))):
+                return found._replace(chat=ChatTemplate(source, names, template_clock))
+            return found
+
         parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
-        return cls(
+        model = cls(
             tokenizer,
-            chat,
+            None,
             names,
             stops,
             longest_context(config) or None,
             secret,
-            tool_template=tools,
             call_parser=parser,
             usual_sampling=_usual_sampling(generation_config) | _suppression(generation_config, llama),
             begins_chats=tokenizer_config.get(BEGINS_CHATS) is True,
             directory=directory,
         )
+        model._use(templates_for(None))
+        model._templates_for = templates_for
+        model._sampling_of_modelfile = generation_config.get(STORED_KEY, {}).get("parameters", ())
+        return model
+
+    def _use(self, templates: _Templates) -> None:
+        chat, tools, self.template_notes = templates
+        self._template, self._tool_template = chat, tools or chat
+        self._image_turns = lru_cache(maxsize=2)(self._turns_with_images)
+        self.has_chat_template = chat is not None
+        self.has_bare_template = isinstance(chat, GoChatTemplate) and is_bare(chat.source)
+        self.prints_date = any(_READS_CLOCK.search(each.source) for each in (chat, tools) if each)
+        self._infill_template = chat if isinstance(chat, GoChatTemplate) and "suffix" in chat.names else None
+        vocabulary = _Vocabulary(self._tokenizer)
+        ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
+        stops = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS]
+        self.infill_stop_ids = stops if ends or self._infill_template else ()
+
+    def with_recipe(self, recipe: Recipe) -> TextModel:
+        return self._variants(tuple(recipe))
+
+    def _variant(self, recipe: Recipe) -> TextModel:
+        assert self._templates_for is not None
+        other = copy.copy(self)
+        for name in tuple(vars(other)):
+            if isinstance(getattr(TextModel, name, None), cached_property):
+                delattr(other, name)
+        other._use(self._templates_for(recipe))  # noqa: SLF001 - the same class
+        sampling, stored = self.usual_sampling, self._sampling_of_modelfile
+        other.usual_sampling = {name: value for name, value in sampling.items() if name not in stored}
+        return other
 
     @cached_property
     def _turns(self) -> ToolTurns:
@@ -248,7 +296,7 @@ class TextModel(TextSide):
         tools: Sequence[Any] | None = None,
         template_arguments: Mapping[str, Any] | None = None,
         most_tokens: int | None = None,
-        continue_last: bool = False,
+        continue_last: Continuation = False,
         cache_salt: str | None = None,
     ) -> tuple[int, ...]:
         template = self._tool_template if tools else self._template
@@ -261,7 +309,9 @@ class TextModel(TextSide):
         if template_arguments and template_arguments.get("enable_thinking") is False:
             messages, template_arguments = self._thinking_switch.applied(messages, template_arguments)
         turns = self._turns_with_tools if tools else self._turns
-        shown, guarded_words = None, [*self._secret_names]
+        go = template if isinstance(template, GoChatTemplate) else None
+        # With a bare template, the client writes the special tokens, as in a raw prompt.
+        shown, guarded_words = None, [] if go and self.has_bare_template else [*self._secret_names]
         if images := image_indexes(messages):
             shown, turns = self._image_turns(template)
             messages = [shown.with_words(message) for message in messages]
@@ -275,17 +325,29 @@ class TextModel(TextSide):
         shield = Shield.over(guarded_words, [given, tools, template_arguments])
         guarded = shield.guard(given)
         end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
-        if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
+        is_cut = continue_last and not (go and continue_last == BY_TEMPLATE)
+        if is_cut and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
+        render = (shown or go).render if go and self._shows_all(go, given, tools) else turns.render
         with _clock_at((template_arguments or {}).get(TEMPLATE_TIME)):
-            rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments))
+            rendered = render(guarded, tools=shield.guard(tools), template_arguments=shield.guard(template_arguments))
         rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         if shown is None:
             ids = self._encode(shield.lift(renamed), most_tokens, cache_salt, add_special=False)
         else:
             ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens, cache_salt)
-        return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids
+        return self._with_start(ids) if self._begins_chats or go else ids
+
+    def _shows_all(self, go: GoChatTemplate, messages: Sequence[Mapping[str, Any]], tools: object) -> bool:
+        """Whether a Go template gets the conversation as it is. Otherwise tools and calls have to become text."""
+        has_calls = any(each.get("tool_calls") for each in messages)
+        return (not tools or (go.shows_tools and not self.has_unknown_call_format)) and (
+            not has_calls or "toolcalls" in go.names
+        )
+
+    def _with_start(self, ids: tuple[int, ...]) -> tuple[int, ...]:
+        return ids if ids[: len(self._start)] == self._start else self._start + ids
 
     def _encode_with_images(
         self, text: str, shown: ImageTemplate, images: set[int], most_tokens: int | None, salt: str | None
@@ -321,6 +383,11 @@ class TextModel(TextSide):
     def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
         if most_tokens is not None:
             refuse_too_long(self._tokenizer.encode, prefix + suffix, most_tokens)
+        if self._infill_template:
+            shield = Shield.over(self._secret_names, [prefix, suffix])
+            rendered = self._infill_template.render_infill(shield.guard(prefix), shield.guard(suffix))
+            renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
+            return self._with_start(self._encode(shield.lift(renamed), most_tokens, add_special=False))
         vocabulary = _Vocabulary(self._tokenizer)
         anchor = self.encode_answer(ANCHOR)
 
@@ -418,14 +485,15 @@ def _templates(
     defaults: Mapping[str, Any],
     names: Mapping[str, str],
     clock: Callable[[], datetime],
-) -> tuple[Template | None, Template | None]:
+    recipe: Recipe | None,
+) -> _Templates:
     """The templates for conversations without and with tools, chosen as by mlx-lm."""
     named = function_template(tokenizer_config.get("chat_template_type"))
-    if named:
-        return named, named
-    chosen = chosen_templates(directory, template_sources(directory, tokenizer_config), clock)
+    if named and not (recipe and recipe[0]):
+        return _Templates(named, named)
+    chosen = chosen_templates(directory, template_sources(directory, tokenizer_config), clock, recipe)
     chat, tools = (ChatTemplate(it, names, clock) if isinstance(it, str) else it for it in (chosen.chat, chosen.tools))
-    return chat or function_template(defaults.get("chat_template_type")), tools
+    return _Templates(chat or function_template(defaults.get("chat_template_type")), tools, chosen.notes)
 
 
 def _stop_ids(

@@ -1,28 +1,27 @@
-"""Chooses the chat templates of a model from Ollama's store.
+"""Chooses the chat templates of a model that has a Modelfile.
 
-| the model has             | conversations use                                                                          |
-|---------------------------|--------------------------------------------------------------------------------------------|
-| a template in Ollama's code | the GGUF file's template, or else that of its family (`family_templates`)                |
-| a Go template             | that, as in Ollama. The file's own counts if only it can think, or the Go template is bare |
-| both, and gets tools      | the file's, unless the Go template shows tools, calls and results throughout a turn        |
+| the Modelfile has | conversations use                                                                      |
+|-------------------|----------------------------------------------------------------------------------------|
+| a RENDERER        | the GGUF file's template, or else that of its family (`family_templates`)              |
+| a TEMPLATE        | that, as in Ollama. If it shows no tools, requests with tools use the file's template  |
+| neither           | the file's template                                                                    |
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import astuple, dataclass, field
 from datetime import datetime
 from pathlib import Path
 
-import msgspec
-
-from meshinfer.base.errors import CorruptModel
-from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS, OllamaRecipe, is_bare
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.models.formats.filenames import JINJA_FILE
+from meshinfer.models.modelfile import OWN_TEMPLATE, RENDERERS
 from meshinfer.text.family_templates import FAMILY_TEMPLATES
-from meshinfer.text.files import TemplateSources, read_object, template_sources
+from meshinfer.text.files import TemplateSources, read_object, stored_recipe, template_sources
 from meshinfer.text.gguf.templates import is_fallback
 from meshinfer.text.go_template.chat import GoChatTemplate
+from meshinfer.text.interface import Recipe
 from meshinfer.text.tool_calls.rendering import shows_whole_turn
 
 
@@ -32,30 +31,63 @@ class ChosenTemplates:
 
     chat: GoChatTemplate | str | None
     tools: str | None = None
+    notes: Mapping[str, str] = field(default_factory=dict[str, str])
+    """See `TextSide.template_notes`."""
 
 
 def chosen_templates(
-    directory: Path, own: TemplateSources, clock: Callable[[], datetime] = datetime.now
+    directory: Path, own: TemplateSources, clock: Callable[[], datetime] = datetime.now, recipe: Recipe | None = None
 ) -> ChosenTemplates:
-    """The templates of any model. `own` are its Jinja programs. Raises CorruptModel."""
-    try:
-        recipe = msgspec.convert(read_object(directory / RECIPE_FILE), OllamaRecipe)
-    except msgspec.ValidationError as error:
-        raise CorruptModel(f"{directory / RECIPE_FILE} is damaged: {error}", do="pull the model again") from error
+    """The templates of any model. `own` are its Jinja programs. `recipe` replaces the Modelfile that is stored with it.
+
+    Raises:
+        CorruptModel: a file is damaged. BadInput: the template of `recipe` does not compile.
+    """
+    template, renderer = recipe or astuple(stored_recipe(directory))[:2]
+    if recipe:
+        own = TemplateSources(*(each and each.rpartition(OWN_TEMPLATE)[2] for each in (own.chat, own.tools)))
     jinja = "" if is_fallback(own.chat or "") else own.chat or ""
-    if not jinja and recipe.renderer in RENDERERS:
-        return ChosenTemplates(FAMILY_TEMPLATES[RENDERERS[recipe.renderer]])
-    if recipe.template and not recipe.renderer:
-        with suppress(CorruptModel):  # it may need a function of a later Ollama
-            go = GoChatTemplate(recipe.template, clock)
-            loses_thinking = "enable_thinking" in jinja and not go.thinks
-            if not jinja or not (loses_thinking or is_bare(recipe.template)):
-                for_tools = own.tools or (jinja if "tools" in jinja else None)
-                return ChosenTemplates(go, None if for_tools and shows_whole_turn(go) else for_tools)
-    return ChosenTemplates(own.chat, own.tools)
+    if not jinja and renderer in RENDERERS:
+        return ChosenTemplates(FAMILY_TEMPLATES[RENDERERS[renderer]])
+    if not jinja and renderer:
+        return ChosenTemplates(own.chat, own.tools, {"chat": f"the RENDERER {renderer} is not available"})
+    if renderer or not template:
+        return ChosenTemplates(own.chat, own.tools)
+    try:
+        go = compiled_template(template, clock)
+    except BadInput as error:  # it may need a function of a later Ollama
+        if recipe:
+            raise
+        return ChosenTemplates(own.chat, own.tools, {"chat": f"the TEMPLATE is not applied: {error.what}"})
+    for_tools = None if go.shows_tools else own.tools or (jinja if "tools" in jinja else None)
+    return ChosenTemplates(go, for_tools, dict(_notes(go, jinja, has_tool_template=bool(for_tools))))
 
 
-def template_texts(directory: Path) -> tuple[str, str]:
+def compiled_template(source: str, clock: Callable[[], datetime] = datetime.now) -> GoChatTemplate:
+    """The TEMPLATE that a user has written. Raises BadInput."""
+    try:
+        return GoChatTemplate(source, clock)
+    except CorruptModel as error:
+        raise BadInput(error.what, do=f"use Go's syntax. Jinja belongs in {JINJA_FILE}, beside the weights") from error
+
+
+def _notes(go: GoChatTemplate, jinja: str, *, has_tool_template: bool) -> Iterator[tuple[str, str]]:
+    if go.names.isdisjoint(("system", "messages")):
+        yield "system", "the TEMPLATE has no .System, so it leaves out the system prompt"
+    if "enable_thinking" in jinja and "think" not in go.names:
+        yield (
+            "think",
+            "the TEMPLATE has no .Think, so thinking cannot be switched; the template of the model's file can",
+        )
+    if not go.shows_tools:
+        instead = "use the template of the model's file" if has_tool_template else "describe them in the system prompt"
+        yield "tools", f"the TEMPLATE shows no tools, so requests with tools {instead}"
+    elif not shows_whole_turn(go):
+        yield "tools", "the TEMPLATE hides tools, calls or results after the first call, so an agent may stop early"
+
+
+def template_texts(directory: Path, recipe: Recipe | None = None) -> tuple[str, str]:
     """The source of a model's chat template, and of the one for tools if it has another one."""
-    chosen = chosen_templates(directory, template_sources(directory, read_object(directory / "tokenizer_config.json")))
+    own = template_sources(directory, read_object(directory / "tokenizer_config.json"))
+    chosen = chosen_templates(directory, own, recipe=recipe)
     return chosen.chat.source if isinstance(chosen.chat, GoChatTemplate) else chosen.chat or "", chosen.tools or ""

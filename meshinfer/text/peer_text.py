@@ -33,8 +33,8 @@ class _Table(TypedDict):
     kind: tuple[bool, bool, None, bool]
 
 
-class _Facts(TypedDict):
-    """`TextSide.plain_facts`. Nodes of other releases send these too, so a new field must be optional."""
+class _TemplateFacts(TypedDict):
+    """`TextSide.template_facts`. Nodes of other releases send these too, so a new field must be optional."""
 
     stop_token_ids: tuple[int, ...]
     infill_stop_ids: tuple[int, ...]
@@ -43,9 +43,9 @@ class _Facts(TypedDict):
     answers_in_channels: bool
     has_chat_template: bool
     prints_date: NotRequired[bool]
+    has_bare_template: NotRequired[bool]
+    template_notes: NotRequired[dict[str, str]]
     usual_sampling: dict[str, int | float | tuple[tuple[int, float], ...]]
-    _special_text: dict[int, str]
-    _token_bytes: _Table
     call_format: dict[str, Any]
     has_unknown_call_format: bool
     reasoning_markers: tuple[str, str] | None
@@ -53,8 +53,16 @@ class _Facts(TypedDict):
     turn_markers: TurnMarkers
 
 
+class _Facts(_TemplateFacts):
+    """`TextSide.plain_facts`."""
+
+    _special_text: dict[int, str]
+    _token_bytes: _Table
+
+
 _RESULTS: dict[str, Any] = {
     "plain_facts": _Facts,
+    "template_facts": _TemplateFacts,
     "breaker_bits": bytes,
     **dict.fromkeys(("render_chat", "encode_text", "encode_infill", "encode_answer"), tuple[int, ...]),
     **dict.fromkeys(("encode_inputs", "encode_pairs"), tuple[EncodedInput, ...]),
@@ -87,7 +95,7 @@ def reply_to(request: bytes, model: TextSide) -> bytes:
     if name not in _RESULTS:
         raise ProtocolError(f"a tokenizer has no method {name[:64]!r}")
     try:
-        return _encoded(("result", getattr(model, name)(*arguments, **options)))
+        return _encoded(("result", model.delegated(name, arguments, options)))
     except PromptTooLong as error:
         return _encoded(("too long", (error.tokens, error.most_tokens)))
     except MeshinferError as error:

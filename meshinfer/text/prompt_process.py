@@ -68,7 +68,10 @@ class _PromptServer:
                 "template_texts": template_texts,
                 "writes_unknown_calls": writes_unknown_calls,
             }
-            return pack(("result", (others.get(name) or getattr(self._model, name))(*arguments, **options)))
+            if name in others:
+                return pack(("result", others[name](*arguments, **options)))
+            assert self._model is not None
+            return pack(("result", self._model.delegated(name, arguments, options)))
         except PromptTooLong as error:
             return pack(("too long", (error.tokens, error.most_tokens)))
         except MeshinferError as error:

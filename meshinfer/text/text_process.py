@@ -12,8 +12,8 @@ import queue
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_co
 from meshinfer.text.detokenizer import TokenBytes
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.files import tokenizer_time
-from meshinfer.text.interface import EncodedInput, TextSide
+from meshinfer.text.interface import KEPT_RECIPES, EncodedInput, Recipe, TextSide
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.wire.large_values import STEP_BYTES, pack_in_steps, receive_value, send_packed
 
@@ -109,9 +109,19 @@ class DelegatedText(TextSide, ABC):
 
     def _adopt(self, facts: dict[str, Any]) -> None:
         """Take over the `plain_facts` of the other side."""
-        facts["_token_bytes"] = TokenBytes.from_table(facts["_token_bytes"])
-        facts["call_format"] = msgspec.convert(facts["call_format"], CallFormat)
-        vars(self).update(facts)
+        vars(self).update(_with_call_format(facts), _token_bytes=TokenBytes.from_table(facts["_token_bytes"]))
+
+    @cached_property
+    def _facts_by_recipe(self) -> dict[Recipe, dict[str, Any]]:
+        return {}
+
+    def with_recipe(self, recipe: Recipe) -> TextSide:
+        recipe, known = tuple(recipe), self._facts_by_recipe
+        if (facts := known.get(recipe)) is None:
+            if len(known) >= KEPT_RECIPES:
+                known.clear()
+            facts = known[recipe] = _with_call_format(self._ask("template_facts", recipe=recipe))
+        return _WithRecipe(partial(self._ask, recipe=recipe), self.for_answers() | facts)
 
     def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
         return self._ask("render_chat", *arguments, **options)
@@ -137,6 +147,19 @@ class DelegatedText(TextSide, ABC):
 
     def encode_answer(self, text: str) -> tuple[int, ...]:
         return self._ask("encode_answer", text)
+
+
+class _WithRecipe(DelegatedText):
+    def __init__(self, ask: Callable[..., Any], facts: dict[str, Any]) -> None:
+        self._ask_other = ask
+        vars(self).update(facts)
+
+    def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        return self._ask_other(name, *arguments, **options)
+
+
+def _with_call_format(facts: dict[str, Any]) -> dict[str, Any]:
+    return facts | {"call_format": msgspec.convert(facts["call_format"], CallFormat)}
 
 
 class TextProcess(DelegatedText):
@@ -200,16 +223,16 @@ def writes_unknown_calls(source: str, parser: str) -> bool:
     return "tool_calls" in source and PromptProcess().ask("writes_unknown_calls", source, parser)
 
 
-def template_texts(directory: Path) -> tuple[str, str]:
+def template_texts(directory: Path, recipe: Recipe | None = None) -> tuple[str, str]:
     """As `ollama_templates.template_texts`, in another process."""
-    return _template_texts(directory, tokenizer_time(directory))
+    return _template_texts(directory, recipe, tokenizer_time(directory))
 
 
 @lru_cache(maxsize=64)
-def _template_texts(directory: Path, written_ns: int) -> tuple[str, str]:
+def _template_texts(directory: Path, recipe: Recipe | None, written_ns: int) -> tuple[str, str]:
     """Cached, because some clients ask about every model whenever they list them."""
     del written_ns
-    chat, tools = PromptProcess().ask("template_texts", directory)
+    chat, tools = PromptProcess().ask("template_texts", directory, recipe)
     return chat, tools
 
 

@@ -14,7 +14,7 @@ Of two records with the same kind and key, the later one wins. A record without 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any
 
 import msgspec
@@ -35,6 +35,10 @@ MAX_KNOWN_RECORDS = 1024
 """A node that has more receives some of them again."""
 
 
+_RECIPE, _WEIGHTS_ONLY = "chat_recipe", "weights_only"
+"""Keys of `ModelSettings.parameters`. Earlier releases keep those, but would drop a new field when they pass a record on."""
+
+
 @dataclass(frozen=True, slots=True)
 class ModelSettings:
     """A model's defaults, as in a Modelfile."""
@@ -46,8 +50,33 @@ class ModelSettings:
     """Role and content of the messages that precede every conversation."""
     license: str = ""
 
+    @property
+    def options(self) -> dict[str, Any]:
+        """The `parameters` that a request can set too."""
+        return {name: value for name, value in self.parameters.items() if name not in (_RECIPE, _WEIGHTS_ONLY)}
+
+    @property
+    def recipe(self) -> tuple[str, str] | None:
+        """TEMPLATE and RENDERER. With both empty, the template of the model's file counts. None: as stored with the weights."""
+        template, renderer = self.parameters.get(_RECIPE) or ("", "")
+        return (template, renderer) if template or renderer or self.is_weights_only else None
+
+    @property
+    def is_weights_only(self) -> bool:
+        """Whether FROM has named weights, and so no settings are inherited."""
+        return bool(self.parameters.get(_WEIGHTS_ONLY))
+
+    def with_recipe(self, template: str, renderer: str = "") -> ModelSettings:
+        others = {name: value for name, value in self.parameters.items() if name != _RECIPE}
+        return replace(self, parameters=others | ({_RECIPE: [template, renderer]} if template or renderer else {}))
+
+    def on_weights_only(self) -> ModelSettings:
+        return replace(self, parameters=self.parameters | {_WEIGHTS_ONLY: True})
+
     def over(self, base: ModelSettings) -> ModelSettings:
         """The merged settings. `base` supplies each value that is unset here."""
+        if self.is_weights_only:
+            return self
         return ModelSettings(
             self.system or base.system,
             base.parameters | self.parameters,

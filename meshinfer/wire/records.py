@@ -94,6 +94,8 @@ class Sampling:
     """One bit for each token id, lowest first: whether it ends a repetition. Thousands of tokens do."""
     min_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
     """No stop token is sampled before this index."""
+    penalty_factor: Annotated[float, between(1, 50)] = 1.0
+    """Multiplies the presence and frequency penalties. Earlier releases refuse larger penalties, but ignore this."""
 
 
 MAX_OUTLINE_TURNS = 256

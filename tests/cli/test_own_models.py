@@ -21,11 +21,11 @@ def mesh(agent: ScriptedAgent) -> ScriptedAgent:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
 def test_create_reads_what_notepad_saves(mesh: ScriptedAgent, tmp_path: Path, encoding: str):
-    (tmp_path / "Modelfile.txt").write_bytes('FROM tiny\r\nSYSTEM """Café\r\n[b]"""\r\nTEMPLATE x\r\n'.encode(encoding))
+    (tmp_path / "Modelfile.txt").write_bytes('FROM tiny\r\nSYSTEM """Café\r\n[b]"""\r\nPARSER x\r\n'.encode(encoding))
 
     result = command(mesh, "create", "cafe", "-f", str(tmp_path / "Modelfile"))
 
-    assert "line 4: TEMPLATE is not applied" in result.stderr
+    assert "line 4: PARSER is not applied" in result.stderr
     assert mesh.asked[-1][1].items() >= {"model": "cafe", "from": "tiny", "system": "Café\n[b]"}.items()
 
 

@@ -218,8 +218,10 @@ def test_each_subcommand_works_or_names_our_command(
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(program.parent), prepend=":")
     assert mesh.url("alpha") in run("launch claude --model own --yes")
-    for text in (f"FROM {ollama.weights('base')}", "FROM small\nTEMPLATE x", "FROM small\nRENDERER qwen3.5"):
-        create("other", text, works=False)
+    create("other", f"FROM {ollama.weights('base')}", works=False)
+    create("other", "FROM small\nTEMPLATE x{{ .Prompt }}")
+    assert run("show other --template").strip() == "x{{ .Prompt }}"
+    create("other", "FROM small\nRENDERER qwen3.5\nPARSER qwen3.5")
     create("other --quantize q8_0", "FROM small", works=False)
     for line in ("push me/own", "signin", "signout", "rm none", "show none:1b", "stop none", "cp none x"):
         run(line, works=False)

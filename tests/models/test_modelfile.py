@@ -55,9 +55,9 @@ def test_what_is_shown_reads_back(text: str):
 
 
 def test_unused_instructions_are_named_with_their_lines():
-    notes = parse_modelfile('FROM tiny\nTEMPLATE """a\nb"""\nPARAMETER num_gpu 99').notes
+    notes = parse_modelfile('FROM tiny\nPARSER """a\nb"""\nPARAMETER num_gpu 99').notes
     assert [note.partition(" is not")[0] for note in notes] == [
-        "Modelfile, line 2: TEMPLATE",
+        "Modelfile, line 2: PARSER",
         "Modelfile, line 4: PARAMETER num_gpu",
     ]
 

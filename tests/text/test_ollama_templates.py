@@ -117,10 +117,10 @@ WHOLE, PLAIN = with_calls(f"{{{{ range .ToolCalls }}}}{CALL}{{{{ end }}}}"), "Q:
     [
         (GUESS, {"template": PLAIN}, (PLAIN, "")),
         (None, {"template": "{{ .Prompt }}"}, ("{{ .Prompt }}", "")),
-        ("{{ messages }}", {"template": "{{ .Prompt }}"}, ("{{ messages }}", "")),
+        ("{{ messages }}", {"template": "{{ .Prompt }}"}, ("{{ .Prompt }}", "")),
         ("{{ tools }}", {"template": PLAIN}, (PLAIN, "{{ tools }}")),
         ("{{ tools }}", {"template": WHOLE}, (WHOLE, "")),
-        ("{{ enable_thinking }}", {"template": WHOLE}, ("{{ enable_thinking }}", "")),
+        ("{{ enable_thinking }}", {"template": WHOLE}, (WHOLE, "")),
         ("{{ messages }}", {"template": "{{ later .Prompt }}"}, ("{{ messages }}", "")),
         ("{{ messages }}", {"renderer": "qwen3.5"}, ("{{ messages }}", "")),
         (GUESS, {"renderer": "qwen3.5"}, (FAMILY_TEMPLATES["Qwen3.5"], "")),
@@ -128,7 +128,7 @@ WHOLE, PLAIN = with_calls(f"{{{{ range .ToolCalls }}}}{CALL}{{{{ end }}}}"), "Q:
     ],
     ids=range(10),
 )
-def test_the_template_that_loses_nothing_is_chosen(
+def test_the_modelfiles_template_comes_first(
     tmp_path: Path, jinja: str | None, recipe: dict[str, Any], chosen: tuple[str, str]
 ) -> None:
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": jinja}), encoding="utf-8")

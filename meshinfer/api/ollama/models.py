@@ -6,6 +6,7 @@ import hashlib
 import math
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NotRequired
 
@@ -39,8 +40,9 @@ from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
-from meshinfer.text.files import read_object, template_sources
+from meshinfer.text.files import read_object, stored_recipe, template_sources
 from meshinfer.text.infill import can_infill
+from meshinfer.text.interface import Recipe
 from meshinfer.text.text_process import template_texts, writes_unknown_calls
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.model_records import ModelSettings
@@ -159,16 +161,20 @@ class OllamaModelsApi(Endpoints):
             raise not_in_mesh(model_id, (ModelId(name) for each in held for name in names.listed(each)))
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
-        template, tools = await trio.to_thread.run_sync(chat_templates, directory, limiter=self._template_checks)
+        templates = partial(chat_templates, directory, meant.settings.recipe)
+        template, tools = await trio.to_thread.run_sync(templates, limiter=self._template_checks)
         is_unknown = await trio.to_thread.run_sync(
             _has_unknown_calls, directory, tools or template, abandon_on_cancel=True, limiter=self._template_checks
         )
-        inserts = await trio.to_thread.run_sync(can_infill, directory)
+        inserts = ".Suffix" in template or await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
-        settings = meant.settings.over(await trio.to_thread.run_sync(stored_settings, directory))
+        settings = await trio.to_thread.run_sync(_whole_settings, meant.settings, directory)
+        weights = names.name_of_id(model_id)
+        if (namesake := names.exact(weights)) and namesake.own:  # FROM would inherit its settings
+            settings = settings.on_weights_only()
         return JSONResponse(
             {
-                **_settings_fields(ModelId(names.name_of_id(model_id)), settings, context),
+                **_settings_fields(ModelId(weights), settings, context),
                 "template": template,
                 "details": _details(meant, card),
                 "model_info": model_info(card, context)
@@ -217,11 +223,18 @@ def _name_in(body: dict[str, Any]) -> str:
     return model_name(body.get("model") or body.get("name"))  # `name` is the legacy field
 
 
+def _whole_settings(own: ModelSettings, directory: Path) -> ModelSettings:
+    """Settings that inherit nothing, so that a line which is deleted from their Modelfile is gone. Blocks."""
+    recipe = stored_recipe(directory)
+    stored = stored_settings(directory).with_recipe(recipe.template, recipe.renderer)
+    return own if stored == ModelSettings() else own.over(stored).on_weights_only()
+
+
 def _settings_fields(model_id: ModelId, settings: ModelSettings, context_tokens: int) -> dict[str, Any]:
     messages = [{"role": role, "content": content} for role, content in settings.messages]
     texts = {"system": settings.system, "license": settings.license, "messages": messages}
     own_tokens = positive_limit(settings.parameters.get("num_ctx")) or context_tokens
-    parameters = settings.parameters | {"num_ctx": min(own_tokens, context_tokens)}  # clients fill this context
+    parameters = settings.options | {"num_ctx": min(own_tokens, context_tokens)}  # clients fill this context
     return {
         "modelfile": format_modelfile(model_id, settings),
         "parameters": "\n".join(format_parameters(parameters)),
@@ -260,10 +273,10 @@ def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> 
     return total
 
 
-def chat_templates(directory: Path) -> tuple[str, str]:
+def chat_templates(directory: Path, recipe: Recipe | None = None) -> tuple[str, str]:
     """The chat template of a model, and the one for conversations with tools if it has another one."""
-    if (directory / RECIPE_FILE).exists():
-        return template_texts(directory)
+    if recipe or (directory / RECIPE_FILE).exists():
+        return template_texts(directory, recipe)
     sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
     return sources.chat or "", sources.tools or ""
 

@@ -20,7 +20,9 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter, ollama_body
 from meshinfer.api.model_defaults import check_modelfile, checked_parameters
 from meshinfer.api.model_lookup import known_model, model_to_run, name_keeper, names_in, taken
 from meshinfer.api.model_names import MeantModel, own_name
+from meshinfer.api.ollama.details import parameter_count
 from meshinfer.api.ollama.models import chat_templates, progress_line
+from meshinfer.api.ollama.options import clamping_notes
 from meshinfer.api.request_fields import MAX_MESSAGES, ModelName, Tolerant, refuse_misspelt, without_nulls
 from meshinfer.api.response import ProgressLines
 from meshinfer.api.routing import Endpoints, route
@@ -31,7 +33,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
-from meshinfer.models.modelfile import UNUSED_PARAMETERS, Modelfile, parse_modelfile
+from meshinfer.models.modelfile import UNUSED_PARAMETERS, WEIGHTS_ONLY, Modelfile, parse_modelfile, sized_renderer
 from meshinfer.models.sources.choice import is_path
 from meshinfer.models.versions import lineage_in
 from meshinfer.serving.model_files.pulls import Pull
@@ -39,14 +41,12 @@ from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024
 _USE_COMMAND = "run `meshinfer create NAME -f Modelfile` on the laptop that has the files"
-_IN_OLLAMA = "create the model in Ollama itself, where meshinfer finds it; `meshinfer create` leaves that line out"
 _REFUSED: Mapping[str, str] = {
     **dict.fromkeys(("files", "path"), _USE_COMMAND),
     "adapters": "run `meshinfer pull ADAPTER --base MODEL --as NAME`, and create the model from NAME",
     **dict.fromkeys(
         ("quantize", "quantization"), "run `meshinfer pull owner/name:Q4_K_M`, and create the model from that"
     ),
-    **dict.fromkeys(("renderer", "parser"), _IN_OLLAMA),
     "remote_host": "choose a model of `meshinfer models list`",
 }
 """Fields of Ollama that would make another model, with the remedy."""
@@ -62,6 +62,7 @@ class _Example(Tolerant):
 class _CreateBody(Tolerant):
     model: ModelName
     base: str = Field(default="", alias="from", max_length=256)
+    """A model. With `@weights` after its name, its settings are not inherited."""
     system: str = ""
     parameters: dict[str, Any] = Field(default_factory=dict[str, Any])
     """Ollama's options, and `think`."""
@@ -69,7 +70,10 @@ class _CreateBody(Tolerant):
     messages: list[_Example] = Field(default=[], max_length=MAX_MESSAGES, fail_fast=True)
     license: str | list[str] = ""
     template: str = ""
-    """Only the model's own is accepted."""
+    """A Go template."""
+    renderer: str = Field(default="", max_length=64)
+    parser: str = ""
+    """Ignored."""
     modelfile: str = ""
     """The text of a Modelfile. The other fields replace its values."""
     stream: bool = True
@@ -96,12 +100,11 @@ class OwnModelsApi(Endpoints):
         async def job() -> None:
             known = await known_model(self._backend, wanted.base)
             base = await (taken(self._backend, known) if known else self._pulled(wanted.base, pulls))
-            await self._check_template(body.template, base.model_id)
             # No other name has the plain weights then, so inherited settings could never be removed.
             is_reset = name.casefold() == base.name.casefold() == base.model_id.casefold()
-            await self._define(
-                name, base.model_id, wanted.settings if is_reset else wanted.settings.over(base.settings)
-            )
+            inherited = ModelSettings() if is_reset else base.settings
+            settings = await self._with_checked_recipe(wanted, inherited, base.model_id)
+            await self._define(name, base.model_id, settings.over(inherited))
 
         return ProgressLines(
             job,
@@ -134,13 +137,26 @@ class OwnModelsApi(Endpoints):
             await pull.wait()
         return MeantModel(pull.model_id)
 
-    async def _check_template(self, template: str, model_id: ModelId) -> None:
-        """Programs that edit a model send back the template that `/api/show` gave them."""
-        if template:
-            own, _ = await trio.to_thread.run_sync(chat_templates, await self._backend.text_directory(model_id))
-            if template.strip() != own.strip():
-                what = "'template' is not supported: each model has its own"
-                raise UnsupportedParameter("template", what, do=_IN_OLLAMA)
+    async def _with_checked_recipe(
+        self, wanted: Modelfile, inherited: ModelSettings, model_id: ModelId
+    ) -> ModelSettings:
+        """Raises BadInput if the template does not compile."""
+        template, renderer = wanted.settings.recipe or ("", "")
+        if renderer:
+            billions = parameter_count(await self._backend.model_card(model_id)) / 1e9
+            return wanted.settings.with_recipe(template, sized_renderer(renderer, billions))
+        if not template:
+            return wanted.settings
+        directory, without = await self._backend.text_directory(model_id), wanted.settings.with_recipe("")
+        shown, _ = await trio.to_thread.run_sync(chat_templates, directory, without.over(inherited).recipe)
+        if template.strip() == shown.strip() and "{%" in shown:  # programs send back the Jinja of `/api/show`
+            return without
+        try:
+            await trio.to_thread.run_sync(chat_templates, directory, (template, ""))
+        except BadInput as error:
+            what = f"{wanted.places.get('TEMPLATE', 'template')}: {error.what}"
+            raise BadParameter("template", what, do=error.do) from None
+        return wanted.settings
 
     async def _define(self, name: str, model_id: ModelId, settings: ModelSettings) -> None:
         names = names_in(self._backend)
@@ -180,4 +196,8 @@ def _parse(sent: Mapping[str, Any]) -> tuple[_CreateBody, Modelfile]:
         tuple((each.role, each.content) for each in body.messages),
         body.license if isinstance(body.license, str) else "\n".join(body.license),
     )
-    return body, replace(file, base=base, settings=settings.over(file.settings), notes=(*file.notes, *unused))
+    settings = settings.with_recipe(body.template, body.renderer).over(file.settings)
+    clamped = (f"{note}." for note in clamping_notes(file.settings.options | parameters))
+    if base.endswith(WEIGHTS_ONLY):
+        base, settings = base.removesuffix(WEIGHTS_ONLY), settings.on_weights_only()
+    return body, replace(file, base=base, settings=settings, notes=(*file.notes, *unused, *clamped))

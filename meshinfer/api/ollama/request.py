@@ -11,16 +11,18 @@ import re
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
-from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.errors import BadParameter
 from meshinfer.api.field_rules import UnservedField, refuse_unserved
 from meshinfer.api.images.parts import Content, ImageSource, joined, left_out, misplaced, with_notes, without_images
 from meshinfer.api.large_json import to_json_in_steps
+from meshinfer.api.ollama.options import Options, clamping_notes, with_penalty_window
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import (
@@ -28,9 +30,7 @@ from meshinfer.api.request_fields import (
     CacheOptions,
     Int,
     ModelName,
-    StopStrings,
     TextContent,
-    TokenLimit,
     Tolerant,
     join_parts,
     model_id_of,
@@ -45,7 +45,6 @@ from meshinfer.api.request_fields import (
 )
 from meshinfer.api.sampling_options import (
     REFUSED_UNLESS,
-    SamplingOptions,
     is_sampling_option,
     supported_sampling,
     with_sampling,
@@ -53,6 +52,7 @@ from meshinfer.api.sampling_options import (
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import shown, validated
 from meshinfer.models.modelfile import UNUSED_PARAMETERS
+from meshinfer.text.interface import BY_TEMPLATE
 
 DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling. A model's own values come first (`model_defaults`)."""
@@ -65,23 +65,15 @@ MAX_CONTEXT_BYTES = 4 * 1024 * 1024
 _LIMIT_NAMES = ("max_tokens", "max_output_tokens", "max_completion_tokens", "n_predict")
 _OTHER_OPTIONS = ("stop", "num_predict", "num_ctx", *_LIMIT_NAMES)
 
-_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-_DURATION_PART = r"(\d{1,12}(?:\.\d{0,12})?)(ns|us|µs|ms|s|m|h)"
+_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_DURATION_PART = rf"(\d{{1,20}}(?:\.\d{{0,20}})?|\.\d{{1,20}})({'|'.join(sorted(_UNITS, key=len, reverse=True))})"
 _DURATION = re.compile(rf"[+-]?(?:{_DURATION_PART})+", re.ASCII)
 _ALWAYS_SECONDS = 1e10
 """Three centuries, for negative durations."""
 
+_ROLES = ("system", "developer", "user", "assistant", "tool")
 _IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,4}))?\]")
 _Images = Annotated[list[str], Field(max_length=MAX_MESSAGES, fail_fast=True)]
-
-
-class Options(Tolerant, SamplingOptions):
-    """The options that a request may set. Those that tune Ollama's own engine are ignored."""
-
-    num_predict: TokenLimit | None = None
-    num_ctx: TokenLimit | None = None
-    stop: StopStrings | None = None
-    repeat_penalty: Annotated[float, Field(gt=0, le=10)] | None = None
 
 
 class _CalledFunction(Tolerant):
@@ -99,7 +91,8 @@ def _lower(role: Any) -> Any:
 
 
 class _Message(Tolerant):
-    role: Annotated[Literal["system", "developer", "user", "assistant", "tool"], BeforeValidator(_lower)]
+    role: Annotated[str, Field(pattern=r"^\w[\w .-]{0,63}$"), BeforeValidator(_lower)]
+    """`system`, `developer`, `user`, `assistant`, `tool`, or one that the model's template knows."""
     content: Annotated[str, BeforeValidator(join_parts, json_schema_input_type=TextContent)] = ""
     thinking: str | None = None
     images: _Images | None = None
@@ -125,6 +118,8 @@ class OllamaBody(Tolerant, CacheOptions):
     top_logprobs: Annotated[Int, Field(ge=0, le=20)] = 0
     truncate: bool = True
     """Drop the oldest turns of a conversation that does not fit. False: reject it."""
+    render_only: bool = Field(default=False, alias="_debug_render_only")
+    """Return the prompt in `_debug_info.rendered_template`, and generate nothing."""
 
 
 class ChatBody(OllamaBody):
@@ -144,6 +139,8 @@ class GenerateBody(OllamaBody):
     images: _Images | None = None
     """As base64. They come before the prompt, unless `[img-0]`, `[img-1]`, … place them in it."""
     raw: bool = False
+    template: str = ""
+    """A Go template that replaces the model's."""
     context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
 
 
@@ -187,31 +184,34 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
     if not earlier_images:
         refuse_misplaced(body, ("images",), f"messages.{len(messages) - 1}.images")
     warnings = _unread(body, ("prompt", "system", "images", "context", "suffix", "template"), "/api/chat")
-    warnings += _unused_samplers(body)
+    warnings += _option_warnings(body)
+    others = sorted({message.role for message in parsed.messages}.difference(_ROLES))
+    warnings += [f"the role '{role}' counts only if the model's template knows it" for role in others]
     noted = with_notes(messages, warnings)
-    return OllamaRequest(parsed, "answer", replace(_common(parsed, tools), messages=noted, warnings=tuple(warnings)))
+    ask = replace(_common(parsed, tools), messages=noted, continues_last=BY_TEMPLATE, warnings=tuple(warnings))
+    return OllamaRequest(parsed, "answer", ask)
 
 
 def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     """Parse the body of `/api/generate`. Call this in a thread. Raises as `parse_chat` does."""
-    if body.get("template"):
-        what = "'template' is not supported: each model has its own"
-        raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
     refuse_unserved(body, (UnservedField(name, "no model generates images") for name in ("width", "height", "steps")))
     parsed = validated(GenerateBody, _supported(body, GenerateBody))
     if not (parsed.prompt or parsed.suffix or parsed.images):
         refuse_misplaced(body, ("messages", "input"), "prompt")
         return _without_prompt(parsed)
-    warnings = _unread(body, ("messages", "tools"), "/api/generate") + _unused_samplers(body)
-    warnings += _unread(body, ("system", "context"), "fill-in-the-middle") if parsed.suffix else []
-    common = replace(_common(parsed, None), warnings=tuple(warnings))
+    warnings = _unread(body, ("messages", "tools"), "/api/generate") + _option_warnings(body)
+    if parsed.raw:
+        warnings += _unread(body, ("suffix",), "a raw prompt")
+    elif parsed.suffix:
+        warnings += _unread(body, ("system", "context"), "fill-in-the-middle")
+    common = replace(_common(parsed, None), template=parsed.template, warnings=tuple(warnings))
     content = _with_images(parsed.prompt, parsed.images, "images") if parsed.images else parsed.prompt
     if parsed.suffix and parsed.images:
         raise BadParameter("images", "'images' with 'suffix'", expected="only one of them")
-    if parsed.suffix:  # as in Ollama, such a prompt has no system message and no earlier turns
+    if parsed.suffix and not parsed.raw:  # as in Ollama, such a prompt has no system message and no earlier turns
         return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,), suffix=parsed.suffix))
     if parsed.raw:
-        for name in ("system", "context"):
+        for name in ("system", "context", "template"):
             if getattr(parsed, name):
                 raise BadParameter(name, f"'{name}' with 'raw'", expected="the whole prompt in 'prompt'")
         if parsed.images:
@@ -248,12 +248,12 @@ def _unread(body: Mapping[str, Any], names: Sequence[str], reader: str) -> list[
     return [left_out(name, f"{reader} does not read it") for name in names if body.get(name)]
 
 
-def _unused_samplers(body: Mapping[str, Any]) -> list[str]:
-    """Warnings for samplers that Ollama has had, and now ignores."""
+def _option_warnings(body: Mapping[str, Any]) -> list[str]:
+    """Warnings for values out of range, and for samplers that Ollama has had and now ignores."""
     options = body.get("options")
     given = without_nulls({**body, **(options if isinstance(options, Mapping) else {})})
     names = (name for name in ("mirostat", "tfs_z") if name in given and given[name] not in REFUSED_UNLESS[name])
-    return [left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names]
+    return [*(left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names), *clamping_notes(given)]
 
 
 def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
@@ -313,7 +313,8 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
         truncates=body.truncate,
     )
     ask = with_sampling(ask, options)
-    return replace(ask, seed=None) if (options.seed or 0) < 0 else ask
+    ask = replace(ask, max_new_tokens=0, shows_prompt=True) if body.render_only else ask
+    return replace(ask, seed=None) if options.seed == -1 else ask
 
 
 def think_arguments(think: Any) -> dict[str, Any]:
@@ -358,7 +359,11 @@ def _call_for_template(call: _ToolCall) -> Mapping[str, Any]:
 def _parse_message(index: int, message: Any) -> _Message:
     if not isinstance(message, Mapping):
         raise BadParameter(f"messages.{index}", f"'messages.{index}' is {shown(message)}", expected="an object")
-    return validated(_Message, without_nulls(message), f"messages.{index}")
+    parsed = validated(_Message, without_nulls(message), f"messages.{index}")
+    if parsed.role not in _ROLES and (near := get_close_matches(parsed.role, _ROLES, n=1, cutoff=0.75)):
+        path = f"messages.{index}.role"
+        raise BadParameter(path, f"'{path}' is {shown(parsed.role)}", expected=f"perhaps '{near[0]}'")
+    return parsed
 
 
 def _with_images(text: str, images: Sequence[str], path: str, earlier: int = 0, *, in_result: bool = False) -> Content:
@@ -385,6 +390,6 @@ def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, An
             if name in named:
                 named.setdefault("num_predict", named.pop(name))
         named = {name: value for name, value in named.items() if name not in UNUSED_PARAMETERS}
-        given["options"] = supported_sampling(named, Options.model_fields, "options")
+        given["options"] = supported_sampling(with_penalty_window(named), Options.model_fields, "options")
         refuse_misspelt(given["options"], Options.model_fields, "options")
     return given

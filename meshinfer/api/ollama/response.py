@@ -72,7 +72,7 @@ class OllamaDialect(Dialect):
 
     def __init__(self, request: OllamaRequest, facts: RequestFacts, form: Literal["chat", "generate"]) -> None:
         # Loading and unloading have no text to stream, and clients expect one object.
-        self.stream = request.body.stream and request.task == "answer"
+        self.stream = request.body.stream and request.task == "answer" and not request.body.render_only
         self._request = request
         self._request_id = facts.request_id
         self._form = form
@@ -115,6 +115,9 @@ class OllamaDialect(Dialect):
         if self._request.task != "answer":
             end = {"done": True, "done_reason": self._request.task}
             return to_json({**self._head, **self._answer(TextDelta("")), **end})
+        if self._request.body.render_only:
+            shown = {"done": True, "done_reason": "stop", "_debug_info": {"rendered_template": choice.text}}
+            return to_json({**self._head, **self._answer(TextDelta("")), **shown})
         answer = self._answer(choice.delta)
         end = self._end(choice.reason, choice.timing, usage)
         return to_json({**self._head, **answer, **end, **self._logprobs(choice.delta, model)})

@@ -32,7 +32,8 @@ function Own({ name, weights, onDeleted }) {
   const edit = (model) => () =>
     run(async () => {
       const [{ system, messages, license }, listed] = await Promise.all([call("POST", "api/show", { model: name }), call("GET", `v1/models/${path}`)]);
-      setEdited({ model, from: weights, system, messages, license, parameters: listed.meshinfer.parameters });
+      const { parameters, template, renderer, weights_only: isWeightsOnly } = listed.meshinfer;
+      setEdited({ model, from: weights, system, messages, license, parameters, template, renderer, isWeightsOnly });
     });
   const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""} on all nodes?`) && run(() => call("DELETE", `models/${path}`).then(onDeleted));
   return html`<li class="card own-model">
@@ -64,7 +65,8 @@ function Form({ start, onDone }) {
     const parameters = { ...others };
     if (values.temperature) parameters.temperature = Number(values.temperature);
     if (values.think) parameters.think = { true: true, false: false }[values.think] ?? values.think;
-    run(() => call("POST", "api/create", { ...start, model, from, system, parameters, stream: false }).then(onDone));
+    const { isWeightsOnly, ...fields } = start;
+    run(() => call("POST", "api/create", { ...fields, model, from: isWeightsOnly ? `${from}@weights` : from, system, parameters, stream: false }).then(onDone));
   };
   return html`<form class="own-form" onSubmit=${save}>
     <label>Name<input required readonly=${Boolean(start.model)} placeholder="clerk" autocapitalize="off" spellcheck=${false} ...${field("model")} /></label>

@@ -14,7 +14,16 @@ from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.catalogue import instead_of
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.modelfile import PARAMETERS, RECIPE_FILE, RENDERERS, STORED_KEY, OllamaRecipe, is_bare
+from meshinfer.models.modelfile import (
+    OWN_TEMPLATE,
+    PARAMETERS,
+    RECIPE_FILE,
+    RENDERERS,
+    STORED_KEY,
+    OllamaRecipe,
+    is_bare,
+    sized_renderer,
+)
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import take_gguf
@@ -37,7 +46,6 @@ _BY_FAMILY = {
     "gpt-oss": "harmony",
 }
 """Renderers for models that were created without any template."""
-_OWN_TEMPLATE = "{# The model's own template: #}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +109,17 @@ def is_same_model(model: OllamaModel, info: ModelInfo) -> bool:
 
 
 def lacks_recipe(model: OllamaModel, info: ModelInfo, directory: Path) -> bool:
-    """Whether the stored model in `directory` is this one, as a release took it that knew no `OllamaRecipe`.
+    """Whether the stored model in `directory` is this one, as an earlier release took it: without its template.
 
     Raises:
         CorruptModel, OSError: one of them cannot be read.
     """
-    if any(file.name == RECIPE_FILE for file in info.files) or not (_recipe_file(model) and _has_weights(model, info)):
+    if not (_recipe_file(model) and _has_weights(model, info)):
         return False
+    if any(file.name == RECIPE_FILE for file in info.files):  # 0.5.0 replaced a bare template by that of the family
+        own, stored = _recipe_of(model), read_json(directory / RECIPE_FILE)
+        is_replaced = bool(own.template) and is_bare(own.template) and bool(stored.get("renderer"))
+        return is_replaced and stored.get("digest") == own.digest
     settings = msgspec.json.decode(msgspec.json.encode(replace(_settings_of(model), license="")))
     return read_json(directory / "generation_config.json").get(STORED_KEY) in (None, settings)
 
@@ -124,11 +136,9 @@ def _recipe_file(model: OllamaModel) -> bytes:
 def _recipe_of(model: OllamaModel) -> OllamaRecipe:
     config = model.config
     template = _last_text([blob for kind in _TEMPLATES for blob in model.blobs(kind) if blob.exists()])
-    renderer = config.renderer or (_BY_FAMILY.get(config.model_family, "") if is_bare(template) else "")
-    if renderer == "gemma4":  # E2B and E4B have less than 12B weights
-        billions = config.model_type.partition(".")[0].removesuffix("B")
-        is_large = config.model_type.endswith("B") and billions.isdecimal() and int(billions) >= 11
-        renderer = "gemma4-large" if is_large else "gemma4-small"
+    billions = config.model_type.partition(".")[0].removesuffix("B") if config.model_type.endswith("B") else ""
+    renderer = config.renderer or ("" if template else _BY_FAMILY.get(config.model_family, ""))
+    renderer = sized_renderer(renderer, int(billions) if billions.isdecimal() else 0)
     blobs = [f"{kind} {blob.name}".encode() for kind in ("projector", *_SETTINGS) for blob in model.blobs(kind)]
     return OllamaRecipe("" if renderer else template, renderer, digest_hex(*blobs) if blobs else "")
 
@@ -181,7 +191,7 @@ def _set_system_prompt(directory: Path, prompt: str) -> None:
         return (
             "{% if not messages or messages[0]['role'] != 'system' %}"
             f"{{% set messages = [{message}] + messages | list %}}{{% endif %}}"
-            f"{_OWN_TEMPLATE}{template}"
+            f"{OWN_TEMPLATE}{template}"
         )
 
     config["chat_template"] = (

@@ -4,6 +4,7 @@
 |---------------------------|-----------------------------------------------------------------------------------|
 | `.Messages`               | once, with `.System`, `.Tools`, `.Think`, `.ThinkLevel` and `.IsThinkSet`         |
 | `.Prompt` and `.Response` | once for each exchange. The last one ends at the template's first use of `.Response` |
+| `.Suffix`                 | for fill-in-the-middle: once, with `.Prompt`                                      |
 
 Neighbouring messages of one role are joined, except results. A tool keeps only the keywords that Ollama's types have.
 One difference is deliberate: `{{ .Function }}` prints JSON, as templates expect. Some releases of Ollama print a Go struct.
@@ -13,8 +14,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -75,6 +76,10 @@ class GoChatTemplate:
     def thinks(self) -> bool:
         return {"messages", "thinking"} <= self.names
 
+    @property
+    def shows_tools(self) -> bool:
+        return {"messages", "tools"} <= self.names
+
     @cached_property
     def reasoning_markers(self) -> tuple[str, str] | None:
         """The tags that it writes around `.Thinking`."""
@@ -94,7 +99,7 @@ class GoChatTemplate:
         """As `ChatTemplate.render`."""
         steps = _STEPS + _STEPS_PER_PAIR * (len(messages) + len(tools or ())) ** 2
         switches, joined = self._switches(template_arguments or {}), _joined(messages)
-        try:
+        with _failing_clearly():
             if "messages" not in self.names:
                 return self._in_exchanges(joined, switches, steps)
             data = {
@@ -104,11 +109,12 @@ class GoChatTemplate:
                 "Response": "",
             }
             return execute(self._tree, data | switches, self._functions, steps)
-        except (GoTemplateError, RecursionError) as error:
-            raise BadInput(
-                f"the model's chat template fails on this conversation: {error}",
-                expected="messages with the fields that the template reads",
-            ) from error
+
+    def render_infill(self, prefix: str, suffix: str) -> str:
+        """The prompt for the text between `prefix` and `suffix`. Raises BadInput."""
+        with _failing_clearly():
+            data = {"Prompt": prefix, "Suffix": suffix, "Response": ""} | self._switches({})
+            return execute(self._tree, data, self._functions, _STEPS)
 
     def _switches(self, arguments: _Object) -> dict[str, Any]:
         """A model that can think does so by default."""
@@ -129,6 +135,17 @@ class GoChatTemplate:
         trees = [self._tree] * (len(exchanges) - 1) + [{**self._tree, "": _up_to_response(self._tree[""])[0]}]
         pairs = zip(trees, exchanges, strict=True)
         return "".join(execute(tree, {**data, **switches}, self._functions, steps) for tree, data in pairs)
+
+
+@contextmanager
+def _failing_clearly() -> Generator[None]:
+    try:
+        yield
+    except (GoTemplateError, RecursionError) as error:
+        raise BadInput(
+            f"the model's chat template fails on this conversation: {error}",
+            expected="messages with the fields that the template reads",
+        ) from error
 
 
 def _up_to_response(nodes: Sequence[GoNode]) -> tuple[tuple[GoNode, ...], bool]:

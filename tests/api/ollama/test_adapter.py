@@ -35,7 +35,7 @@ def test_options_are_converted():
     options = {"num_predict": 5, "num_ctx": 8192, "stop": "end", "seed": 7, "temperature": 0, "repeat_penalty": 1.2}
     ask = parse_chat({**CHAT, "options": {**options, "top_k": 3.0}}).ask
     assert (ask.max_new_tokens, ask.context_tokens, ask.stops, ask.seed) == (5, 8192, ("end",), 7)
-    assert ask.sampling == {"temperature": 0, "top_k": 3, "top_p": 0.9, "repetition_penalty": 1.2}
+    assert ask.sampling == {"temperature": 0, "top_k": 3, "top_p": 0.9, "repetition_penalty": 1.2, "penalty_last_n": 64}
 
 
 def test_defaults_are_those_of_ollama():
@@ -131,7 +131,7 @@ def test_generate_renders_a_conversation_unless_the_prompt_is_raw():
     ("wrong", "param", "is_unsupported"),
     [
         ({"options": {"top_a": 0.5}}, "options.top_a", True),
-        ({"template": "{{ .Prompt }}"}, "template", True),
+        ({"template": "{{ .Prompt }}", "raw": True}, "template", False),
         ({"images": ["aGk="], "suffix": "x"}, "images", False),
         ({"options": {"temprature": 0}}, "options.temprature", True),
         ({"option": {}}, "option", True),
@@ -155,7 +155,7 @@ def test_error_names_the_parameter(wrong: dict[str, Any], param: str, is_unsuppo
     ("message", "param"),
     [
         ({"role": "user", "content": "what is it?", "images": "aGk="}, "messages.0.images"),
-        ({"role": "robot", "content": "hi"}, "messages.0.role"),
+        ({"role": "asistant", "content": "hi"}, "messages.0.role"),
         ("hi", "messages.0"),
     ],
 )

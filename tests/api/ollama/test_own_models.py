@@ -143,11 +143,11 @@ async def test_lists_have_the_pulled_name_and_chat_models_first(tmp_path: Path):
         ({"model": "my model"}, "cannot be the name"),
         ({"from": "missing"}, "no model is called"),
         ({"from": "/etc/model.gguf"}, "is a file"),
-        ({"parameters": {"top_p": 2}}, "top_p"),
+        ({"parameters": {"top_p": "much"}}, "top_p"),
         ({"parameters": {"think": "much"}}, "think"),
         ({"parameters": {"top_a": 0.5}}, "top_a"),
-        ({"modelfile": "FROM x\nPARAMETER top_p 2"}, "line 2"),
-        ({"template": "{{ .Prompt }}"}, "template"),
+        ({"modelfile": "FROM x\nPARAMETER xtc_threshold 2"}, "line 2"),
+        ({"template": "{% for each in messages %}{{ each.content }}{% endfor %}"}, "Jinja belongs in"),
         ({"quantize": "q4_K_M"}, "quantize"),
         ({"system": "x" * 300_000}, "at most 240"),
     ],
@@ -178,3 +178,46 @@ async def test_deleting_one_of_two_pulled_names_keeps_the_other(server: Server):
     assert await listed(server) == [f"{MODEL}:latest", "all-minilm:v2"]
     await ask(server, lambda client: client.delete("all-minilm:v2"))
     assert await listed(server) == [f"{MODEL}:latest"]
+
+
+@pytest.mark.parametrize("path", ROUTES)
+async def test_an_inherited_template_makes_the_prompt_on_every_route(server: Server, path: str):
+    text = f'FROM {MODEL}\nTEMPLATE "Q: {{{{ .Prompt }}}} A:"\nPARAMETER num_predict 20'
+    await post(server, "/api/create", model="tuned", modelfile=text)
+    await post(server, "/api/create", model="heir", **{"from": "tuned"})
+    await post(server, path, model="heir", **ROUTES[path][0])
+    assert last_prompt(server) == "Q: hello A:"
+
+
+async def test_what_a_template_leaves_out_is_told_once(server: Server):
+    await post(server, "/api/create", model="bare", template="{{ .Prompt }}", **{"from": MODEL})
+    body = {"model": "bare", "messages": OTHER, "stream": False}
+    replies = [await server.http("POST", "/api/chat", json=body) for _ in range(2)]
+    assert ["no .System" in each.headers.get("x-meshinfer-warning", "") for each in replies] == [True, False]
+
+
+async def test_lines_that_are_deleted_from_a_shown_modelfile_are_gone(server: Server, tmp_path: Path):
+    stored = {"temperature": 0.25, "modelfile": {"system": "CAPTAIN", "parameters": {"temperature": 0.25, "top_k": 3}}}
+    (tmp_path / "tiny" / "generation_config.json").write_text(json.dumps(stored))
+    lines = (await post(server, "/api/show", model=MODEL))["modelfile"].splitlines()
+    kept = "\n".join(line for line in lines if "CAPTAIN" not in line and "temperature" not in line)
+    await post(server, "/api/create", model="neutral", modelfile=kept)
+    await post(server, "/api/create", model="heir", **{"from": "neutral"})
+    await post(server, "/api/chat", model="heir", messages=HELLO)
+    sampling = server.backend.requests[-1].sampling
+    assert ("CAPTAIN" in last_prompt(server), sampling.temperature, sampling.top_k) == (False, 0.8, 3)
+
+
+async def test_a_final_message_of_the_assistant_is_continued(server: Server):
+    await post(server, "/api/chat", model=MODEL, messages=[*HELLO, {"role": "assistant", "content": "apple, ban"}])
+    assert last_prompt(server).endswith("assistant\napple, ban")
+
+
+async def test_values_out_of_range_count_as_in_ollama(server: Server):
+    options = {"repeat_penalty": 0, "frequency_penalty": 3, "top_p": 90, "top_k": 2.5, "temperature": -1}
+    body = {"model": MODEL, "messages": HELLO, "options": options, "keep_alive": ".5m", "stream": False}
+    reply = await server.http("POST", "/api/chat", json=body)
+    own = server.backend.requests[-1].sampling
+    assert (own.repetition_penalty, own.frequency_penalty * own.penalty_factor, own.penalty_last_n) == (1, 3, 64)
+    assert (own.top_p, own.top_k, own.temperature) == (1, 2, 0)
+    assert "'top_p' is 90, which counts as 1" in reply.headers["x-meshinfer-warning"]

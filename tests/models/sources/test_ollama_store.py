@@ -131,6 +131,14 @@ def test_any_difference_makes_another_model(user: Path, store: ModelStore, kind:
     assert not is_same_model(read_ollama_manifest(manifest), store.info(POCKET))
 
 
+def test_a_bare_template_that_was_replaced_by_the_familys_comes_back(user: Path, store: ModelStore) -> None:
+    model = read_ollama_manifest(in_ollama(user, template=b"{{ .Prompt }}"))
+    get(store, POCKET)
+    assert not lacks_recipe(model, store.info(POCKET), store.path(POCKET))
+    (store.path(POCKET) / RECIPE_FILE).write_text('{"template":"","renderer":"qwen3.5","digest":""}')
+    assert lacks_recipe(model, store.info(POCKET), store.path(POCKET))
+
+
 def test_a_copy_without_a_recipe_gets_one_only_from_its_unchanged_source(user: Path, store: ModelStore) -> None:
     manifest = in_ollama(user, system=b"a", template=b"{{ .Prompt }}!", license=b"MIT")
     get(store, POCKET)
