@@ -127,7 +127,7 @@ class Node:
             "/instance/previews", wish | given(kv_cache=kv_cache) | engine_wishes(engine, experts_on_disk)
         )["previews"][0]
         if best["error"] is not None:
-            raise NoRoom(best["error"])
+            raise NoRoom(best["error"], reason=best.get("reason", ""), summary=best.get("summary", ""))
         names = {node_id: node["name"] for node_id, node in self._get("/topology")["nodes"].items()}
         layers = tuple(
             PlannedLayers(

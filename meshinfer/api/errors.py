@@ -20,18 +20,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, Unpack
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.errors import BadInput, ErrorFacts, MeshinferError, UnknownModel
 
 
 class BadParameter(BadInput):
     """A part of the request body is invalid. `param` is its path."""
 
-    def __init__(self, param: str, what: str, *, expected: str = "", do: str = "") -> None:
-        super().__init__(what, expected=expected, do=do)
+    def __init__(self, param: str, what: str, *, expected: str = "", do: str = "", **facts: Unpack[ErrorFacts]) -> None:
+        super().__init__(what, expected=expected, do=do, **facts)
         self.param = param
 
 
@@ -47,10 +47,17 @@ class ContextExceeded(BadParameter):
     code = "context_length_exceeded"
 
     def __init__(
-        self, param: str, what: str, *, expected: str = "", do: str = "", prompt_tokens: tuple[int, int] | None = None
+        self,
+        param: str,
+        what: str,
+        *,
+        expected: str = "",
+        do: str = "",
+        prompt_tokens: tuple[int, int] | None = None,
+        **facts: Unpack[ErrorFacts],
     ) -> None:
         """`prompt_tokens`: how many the prompt has, and how many it may have."""
-        super().__init__(param, what, expected=expected, do=do)
+        super().__init__(param, what, expected=expected, do=do, **facts)
         self.prompt_tokens = prompt_tokens
 
 
@@ -127,7 +134,15 @@ _ANTHROPIC_TYPES = {
 }
 
 
-class _OpenAiDetails(TypedDict):
+class ErrorFields(TypedDict):
+    reason: str
+    node: str
+    summary: str
+    remedy: str
+    command: str
+
+
+class OpenAiDetails(ErrorFields):
     message: str
     type: str
     param: str | None
@@ -135,12 +150,13 @@ class _OpenAiDetails(TypedDict):
 
 
 class OpenAiError(TypedDict):
-    error: _OpenAiDetails
+    error: OpenAiDetails
 
 
-class _AnthropicDetails(TypedDict):
+class _AnthropicDetails(ErrorFields):
     type: str
     message: str
+    code: str
 
 
 class AnthropicError(TypedDict):
@@ -148,8 +164,9 @@ class AnthropicError(TypedDict):
     error: _AnthropicDetails
 
 
-class OllamaError(TypedDict):
+class OllamaError(ErrorFields):
     error: str
+    code: str
 
 
 def status_of(error: MeshinferError) -> int:
@@ -174,6 +191,17 @@ def setting_remedy(name: str, value: str) -> str:
     return f"run `meshinfer config set {name} {value}` and `meshinfer restart`"
 
 
+def error_fields(error: MeshinferError) -> ErrorFields:
+    """What every form of an error has beside its message, so that no client needs to parse that."""
+    return {
+        "reason": error.reason,
+        "node": error.node,
+        "summary": error.summary,
+        "remedy": error.do,
+        "command": error.command,
+    }
+
+
 def openai_body(error: MeshinferError) -> dict[str, Any]:
     """OpenAI's error body. The control endpoints use it too."""
     status = status_of(error)
@@ -187,7 +215,7 @@ def openai_body(error: MeshinferError) -> dict[str, Any]:
             f"This model's maximum context length is {most + 1} tokens. "
             f"However, your {error.param} resulted in {tokens} tokens. Please {error.do or 'shorten it'}."
         )
-    return {"error": {"message": message, "type": kind, "param": param, "code": error.code}}
+    return {"error": {"message": message, "type": kind, "param": param, "code": error.code, **error_fields(error)}}
 
 
 def anthropic_body(error: MeshinferError) -> dict[str, Any]:
@@ -200,12 +228,12 @@ def anthropic_body(error: MeshinferError) -> dict[str, Any]:
         message = "prompt is too long: {} tokens > {} maximum: {}".format(*error.prompt_tokens, message)
     elif isinstance(error, UnknownModel):
         message += " Claude Code takes its models from ANTHROPIC_MODEL and ANTHROPIC_DEFAULT_HAIKU_MODEL."
-    return {"type": "error", "error": {"type": kind, "message": message}}
+    return {"type": "error", "error": {"type": kind, "message": message, "code": error.code, **error_fields(error)}}
 
 
 def ollama_body(error: MeshinferError) -> dict[str, Any]:
     """Ollama's error body, which is also the last line of a failed stream."""
-    return {"error": str(error)}
+    return {"error": str(error), "code": error.code, **error_fields(error)}
 
 
 def meshinfer_error_in(error: BaseException) -> MeshinferError | None:

@@ -40,7 +40,7 @@ from meshinfer.api.sampling_options import with_penalty_factor
 from meshinfer.api.structured_output import OutputCheck
 from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budget
 from meshinfer.api.truncation import can_drop_turns, prompt_budget
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
+from meshinfer.base.errors import DeadlineExceeded, ErrorFacts, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.base.units import format_list
 from meshinfer.config import Settings
@@ -183,7 +183,9 @@ class Generation:
             if isinstance(ours, NodeAway) and ours.lengths and not self._completion_tokens:
                 # The context has shrunk since the prompt was checked. Clients compact only after this error.
                 lengths = self._prompt_tokens, ours.lengths[1] - 1
-                return ContextExceeded(_prompt_param(self.ask), ours.what, do=ours.do, prompt_tokens=lengths)
+                return ContextExceeded(
+                    _prompt_param(self.ask), ours.what, do=ours.do, prompt_tokens=lengths, **ours.facts
+                )
             return ours
         return "complete"
 
@@ -385,12 +387,14 @@ class Generation:
             f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}"
         )
         remedy = _more_context(card, tokens)
+        facts: ErrorFacts = {"reason": "context_memory" if remedy else ""}
         if away and remedy:
             what, remedy = f"{what} without {away}", f", or bring {away} back"
+            facts = {"reason": "node_away", "node": away}
         do = f"shorten it{' or send fewer images' if card.vision and any(sources_in(ask.messages)) else ''}{remedy}"
         if ask.may_truncate and not ask.truncates and can_drop_turns(ask.messages):
             do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
-        return ContextExceeded(_prompt_param(ask), what, do=do, prompt_tokens=(tokens, usable - 1))
+        return ContextExceeded(_prompt_param(ask), what, do=do, prompt_tokens=(tokens, usable - 1), **facts)
 
     async def _with_date(self, ask: GenerationInput, messages: Sequence[Mapping[str, Any]]) -> GenerationInput:
         stores = self.stores_cache and not ask.only_counted

@@ -2,11 +2,27 @@
 
 Catch the classes that you can act on (`PeerLost`: plan again; `NoRoom`: respond with 503 and the reason), and let
 the others propagate. `code` identifies the class between nodes and for HTTP clients, and never changes.
+
+Programs decide by `code` and `reason`, never by an error's text. To reword an error, pass on its `**error.facts`.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
+import re
+from collections.abc import Mapping
+from typing import Any, ClassVar, TypedDict
+
+_COMMAND = re.compile(r"`(meshinfer [^`]+)`")
+_PLACEHOLDER = re.compile(r"[ =][A-Z_]{3,}(?![^ =])|…")
+
+
+class ErrorFacts(TypedDict, total=False):
+    """What an error has for programs and short displays. See `MeshinferError`."""
+
+    reason: str
+    node: str
+    summary: str
+    command: str
 
 
 class MeshinferError(Exception):
@@ -16,17 +32,54 @@ class MeshinferError(Exception):
         what: what was wrong, with its numbers or names.
         expected: what would have been correct.
         do: what the reader can do about it.
+        reason: a keyword that refines `code`, and never changes. `docs/reference/http-api.md` lists them.
+        node: the name of the laptop that the error is about.
+        summary: the cause in one short sentence for users, if `what` has arithmetic or internal terms.
+        command: the command that applies the remedy, if it is not the only one that `do` marks as code.
     """
 
     code: ClassVar[str] = "internal"
+    default_reason: ClassVar[str] = ""
 
-    def __init__(self, what: str, *, expected: str = "", do: str = "") -> None:
+    def __init__(
+        self,
+        what: str,
+        *,
+        expected: str = "",
+        do: str = "",
+        reason: str = "",
+        node: str = "",
+        summary: str = "",
+        command: str = "",
+    ) -> None:
         self.what, self.expected, self.do = what, expected, do
+        self.reason, self.node = reason or self.default_reason, node
+        self._summary, self._command = summary, command
         super().__init__(str(self))
+
+    @property
+    def summary(self) -> str:
+        """The cause in one short sentence for users."""
+        return self._summary or self.what
+
+    @property
+    def command(self) -> str:
+        """The one command that applies the remedy. Empty if there is none, or if it has a placeholder to fill in."""
+        if self._command:
+            return self._command
+        marked = _COMMAND.findall(self.do)
+        return marked[0] if len(marked) == 1 and not _PLACEHOLDER.search(marked[0]) else ""
+
+    @property
+    def facts(self) -> ErrorFacts:
+        """The arguments that give another error this one's fields. Those that follow from the texts are left out."""
+        return facts_in({"reason": self.reason, "node": self.node, "summary": self._summary, "command": self._command})
 
     def __str__(self) -> str:
         expected = f"; expected {self.expected}" if self.expected else ""
-        advice = f". {self.do[:1].upper()}{self.do[1:]}." if self.do else ""
+        # A planner's explanation contains its remedy.
+        is_new = self.do and f" {self.do}.".casefold() not in f"{self.what}.".casefold()
+        advice = f". {self.do[:1].upper()}{self.do[1:]}." if is_new else ""
         # `what` may be a whole sentence (a planner's explanation): drop its full stop where more text follows.
         what = self.what.removesuffix(".") if expected or advice else self.what
         return f"{what}{expected}{advice}"
@@ -78,6 +131,7 @@ class OutOfMemory(NoRoom):
     """The engine could not allocate memory. Its node then offers less, so another try may succeed."""
 
     code = "out_of_memory"
+    default_reason = "memory"
     peak_bytes = 0
     """Peak memory of the engine's arrays; 0 if unknown."""
 
@@ -92,6 +146,7 @@ class QueueFull(MeshinferError):
     """The queue of requests is full. A slot becomes free as soon as one of them ends."""
 
     code = "queue_full"
+    default_reason = "busy"
 
 
 class Refused(MeshinferError):
@@ -162,6 +217,15 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
     )
 }
 """Restores the class of an error received as (code, what, expected, do)."""
+
+
+def facts_in(fields: Mapping[str, Any]) -> ErrorFacts:
+    """The facts in a decoded error. Earlier releases send none."""
+    facts = ErrorFacts()
+    for name in ("reason", "node", "summary", "command"):
+        if (value := fields.get(name)) and isinstance(value, str):
+            facts[name] = value
+    return facts
 
 
 def only_error_in(group: BaseExceptionGroup[BaseException]) -> MeshinferError | None:

@@ -18,7 +18,15 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
-from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
+from meshinfer.base.errors import (
+    ERRORS_BY_CODE,
+    BadInput,
+    DeadlineExceeded,
+    MeshinferError,
+    PeerLost,
+    ProtocolError,
+    facts_in,
+)
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
 from meshinfer.system.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
@@ -270,18 +278,19 @@ def answer_of(response: httpx.Response, url: str) -> Any:
 
 
 def error_of(body: Any, status: int) -> MeshinferError:
-    """The agent's error as an exception, with the class that belongs to its code."""
+    """The agent's error as an exception, with the class that belongs to its code, and with its fields."""
     error: Any = body.get("error", body) if isinstance(body, dict) else body
-    message, code = (
-        (str(error.get("message", error)), str(error.get("code", ""))) if isinstance(error, dict) else (str(error), "")
-    )
+    # In Ollama's form, the fields stand beside the message.
+    fields: dict[str, Any] = error if isinstance(error, dict) else body if isinstance(body, dict) else {}
+    message, do = str(fields.get("message", error)), str(fields.get("remedy") or "")
     if status == 401:
         return MeshinferError(
             "this agent requires an API key, and the key is missing or wrong",
             do="pass the agent's key or one from `meshinfer keys add`, with --api-key or MESHINFER_API_KEY",
         )
-    kind = ERRORS_BY_CODE.get(code, MeshinferError)
-    return kind(message.rstrip("."))
+    kind = ERRORS_BY_CODE.get(str(fields.get("code")), MeshinferError)
+    advice = str(MeshinferError("", do=do))  # as the message ends, which `str` would repeat
+    return kind(message.removesuffix(advice).rstrip("."), do=do, **facts_in(fields))
 
 
 def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferError:

@@ -104,6 +104,8 @@ def require_free(directory: Path, need_bytes: int, what: str) -> None:
         raise NoRoom(
             f"{what} needs {format_bytes(need_bytes)} on the disk of {directory}, which has {format_bytes(free_bytes)}",
             do="free some space, or store models on a larger disk: `meshinfer config set models_dir PATH`",
+            reason="disk",
+            summary=f"{what} needs {format_bytes(need_bytes)} of disk space, and {format_bytes(free_bytes)} are free",
         )
 
 
@@ -135,6 +137,7 @@ def disk_errors(directory: Path, model_id: ModelId | None = None) -> Generator[N
             raise NoRoom(
                 f"the disk of {directory} is full ({format_bytes(free_bytes)} free)",
                 do="free some space and pull again to continue from here",
+                reason="disk",
             ) from error
         if number in _FORBIDDEN:
             raise BadInput(

@@ -48,7 +48,7 @@ class ChosenForm:
         """Raise NoRoom if the download would be of no use."""
         if self.refusal:
             do = f"free memory or add a laptop, or run `meshinfer pull {self.alias}:{self.form}` to download it anyway"
-            raise NoRoom(self.refusal, do=do)
+            raise NoRoom(self.refusal, do=do, reason="memory")
 
 
 def files_at_hand(store: ModelStore) -> set[ModelId]:

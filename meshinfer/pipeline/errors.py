@@ -13,6 +13,6 @@ class PipelineBroken(PeerLost):
         """`unanswered`: the seat was dialled and nothing came back."""
         self.role: ChannelRole = role
         self.seat = seat
-        self.reason = reason
+        self.why = reason
         self.unanswered = unanswered
         super().__init__(f"seat {seat} is lost ({role}): {reason}", do="place the instance again")

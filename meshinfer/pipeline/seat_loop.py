@@ -515,7 +515,7 @@ class SeatLoop:
         self._broken = str(error)
         self._progress.be_idle()  # its own step may have failed halfway
         log.warning("the pipeline is broken: %s", error)
-        self._tell(ChannelLost(self._load.epoch, error.role, error.seat, error.reason[:512], error.unanswered))
+        self._tell(ChannelLost(self._load.epoch, error.role, error.seat, error.why[:512], error.unanswered))
         self._drop_sessions(self._broken)
         if error.unanswered:
             self._sleep(REASON_FIRST_SECONDS)

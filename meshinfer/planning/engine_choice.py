@@ -117,19 +117,25 @@ def with_disk_advice(
 
     staying = sorted((node for node in nodes if not node.takes_nothing), key=lambda node: -free_for(node, card))
     if fits_on(staying):
-        return with_advice(refused, "" if constraints.disk_experts else engine_texts.disk_would_help(card))
+        if constraints.disk_experts:
+            return refused
+        return with_advice(refused, engine_texts.disk_would_help(card), fits_from_disk=True)
     lacking = [node.node_id for node in staying if node.reads_gguf and LLAMA_ENGINE not in node.extras]
     installed = [
         replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
         for node in staying
     ]
     if lacking and constraints.engine != DEFAULT_ENGINE and fits_on(installed):
-        return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking))
+        return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking), fits_from_disk=True)
     return refused
 
 
-def with_advice(refused: Preview, advice: str) -> Preview:
+def with_advice(refused: Preview, advice: str, *, fits_from_disk: bool = False) -> Preview:
     """The preview with these sentences at the end of its first refusal."""
     first, *rest = refused.refusals
     text = f"{first.explanation[: 2047 - len(advice)]} {advice}" if advice else first.explanation
-    return replace(refused, refusals=(replace(first, explanation=text[:2048]), *rest))
+    remedy = f"{first.remedy} {advice}".strip()[:1024] if first.remedy else ""
+    first = replace(
+        first, explanation=text[:2048], remedy=remedy, fits_from_disk=fits_from_disk or first.fits_from_disk
+    )
+    return replace(refused, refusals=(first, *rest))

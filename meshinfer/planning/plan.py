@@ -118,6 +118,17 @@ class Refusal:
     """Predicted times, if `constraint` is `build`."""
     fitting_context_tokens: Annotated[int, at_least(0)] = 0
     """The longest context with which the model could be placed instead. 0: none, or the context is not the obstacle."""
+    summary: Annotated[str, sized(0, 512)] = ""
+    """The cause in one short sentence. Empty if `explanation` is one."""
+    remedy: Annotated[str, sized(0, 1024)] = ""
+    """The sentences of `explanation` that say what to do. Set together with `summary`."""
+    fits_from_disk: bool = False
+    """Whether the model could be placed with experts on the disk, if need be after installing llama.cpp."""
+
+    @property
+    def reason(self) -> str:
+        """See `MeshinferError`."""
+        return "memory" if self.constraint == "memory" or (self.constraint == "cut" and self.memory) else ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,11 @@ def refused(constraint: str, explanation: str) -> Preview:
     return Preview((), (refusal(constraint, explanation),))
 
 
+def with_summary(refused: Refusal, summary: str, remedy: str) -> Refusal:
+    """The refusal with its short form. `remedy` is a part of its explanation."""
+    return replace(refused, summary=clip(summary, 512), remedy=clip(remedy, 1024))
+
+
 def name(topology: Topology, node_id: NodeId) -> str:
     """Name of a node, with the end of its id if the name is empty or not unique."""
     card = topology.by_id.get(node_id)
@@ -226,12 +231,32 @@ def mesh_too_small(
             f" So no split of the layers fits on all nodes: with the best one, {name(topology, worst.node_id)} is "
             f"{format_bytes(worst.shortfall_bytes)} short."
         )
-    can_reserve_less = fitting_context or workload.concurrency > 1
-    setting = "lower --context or --concurrency" if can_reserve_less else "raise --memory where it is set"
     return (
         f"{card.model_id} needs {_parts(memory)} for {workload.concurrency} × {workload.context_tokens} tokens; "
         f"the mesh has {format_bytes(free)} free: {shown}{more}.{why} "
-        f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
+        f"{more_memory(workload, fitting_context)}"
+    )
+
+
+def mesh_too_small_summary(card: ModelCard, memory: Sequence[SeatMemory], free_bytes: int) -> str:
+    """`mesh_too_small` in one short sentence."""
+    need_bytes = sum(seat.need_bytes for seat in memory)
+    but = ", but no split of its layers fits" if need_bytes <= free_bytes else ""
+    return f"{card.model_id} needs {format_bytes(need_bytes)} of memory, and the mesh has {format_bytes(free_bytes)} free{but}"
+
+
+def more_memory(workload: Workload, fitting_context: int) -> str:
+    """The remedy for a mesh that is too small."""
+    can_reserve_less = fitting_context or workload.concurrency > 1
+    setting = "lower --context or --concurrency" if can_reserve_less else "raise --memory where it is set"
+    return f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
+
+
+def _needs_one_node(topology: Topology, card: ModelCard, seat: SeatMemory) -> str:
+    """The summary for a model that runs whole, and does not fit on the largest node."""
+    return (
+        f"{card.model_id} needs {format_bytes(seat.need_bytes)} of memory on one laptop, and "
+        f"{name(topology, seat.node_id)} has {format_bytes(seat.free_bytes)} free"
     )
 
 
@@ -243,25 +268,25 @@ def cannot_be_cut(
     `alone` has the memory of the whole model on each node, largest first.
     """
     seat, so = alone[0], f", because {why}. So" if why else ", so"
+    remedy = f"{_less_context(fitting_context)}Free memory there, or lower --context or --concurrency."
     text = (
         f"{card.model_id} cannot be cut into stages{so} one node must hold all of it: {_parts((seat,))}; the largest, "
-        f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. "
-        f"{_less_context(fitting_context)}Free memory there, or lower --context or --concurrency."
+        f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. {remedy}"
     )
-    return replace(
-        refusal("cut", text, [each.node_id for each in alone], alone), fitting_context_tokens=fitting_context
-    )
+    refused = refusal("cut", text, [each.node_id for each in alone], alone)
+    refused = replace(refused, fitting_context_tokens=fitting_context)
+    return with_summary(refused, _needs_one_node(topology, card, seat), remedy)
 
 
 def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory]) -> Refusal:
     """Refusal of an embedder that fits on no node. `alone` has its memory on each node, the least shortfall first."""
-    seat = alone[0]
+    seat, remedy = alone[0], "Free memory there, raise --memory where it is set, or use a smaller model."
     text = (
         f"{card.model_id} runs whole on one node, and needs {format_bytes(seat.need_bytes)}; the largest, "
         f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free{_short_pools(seat) and ', too little'}"
-        f"{_short_pools(seat)}. Free memory there, raise --memory where it is set, or use a smaller model."
+        f"{_short_pools(seat)}. {remedy}"
     )
-    return refusal("memory", text, [seat.node_id], [seat])
+    return with_summary(refusal("memory", text, [seat.node_id], [seat]), _needs_one_node(topology, card, seat), remedy)
 
 
 def beyond_the_model(why: str, fitting_context: int) -> Refusal:

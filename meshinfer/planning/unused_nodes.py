@@ -89,6 +89,8 @@ def mesh_too_small(problem: Problem) -> Refusal:
     free = [_free_bytes(problem, node) for node in nodes]
     text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting, free)
     refused = preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
+    summary = preview_texts.mesh_too_small_summary(problem.card, memory, sum(free))
+    refused = preview_texts.with_summary(refused, summary, preview_texts.more_memory(problem.workload, fitting))
     return replace(refused, fitting_context_tokens=fitting)
 
 

@@ -114,7 +114,8 @@ class NodeAway(NoRoom):
         if lengths:
             subject = f"a conversation of {lengths[0]} tokens with {model_id}"
             remedy = f"shorten it to {lengths[1]} tokens, or {remedy}"
-        super().__init__(f"{subject} needs {self.names}, which {verb} been {state} since {since}", do=remedy)
+        what = f"{subject} needs {self.names}, which {verb} been {state} since {since}"
+        super().__init__(what, do=remedy, reason="node_paused" if state == "paused" else "node_away", node=self.names)
 
 
 def repair_delay(failover: Failover, absent: Collection[Absence]) -> float:

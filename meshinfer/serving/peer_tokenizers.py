@@ -157,7 +157,7 @@ class MeshTextLibrary(TextLibrary):
             buffer.data += request.chunk.data
             held_bytes = sum(len(each.data) for each in (buffer, *self._buffers.values()))
             if held_bytes > MAX_VALUE_BYTES or len(self._buffers) >= _MOST_BUFFERS:
-                raise NoRoom("too many prompts wait to be tokenized")
+                raise NoRoom("too many prompts wait to be tokenized", reason="busy")
             if request.chunk.is_last:
                 buffer = _Buffer(bytearray(await self._reply(request, bytes(buffer.data))), is_reply=True)
         chunk = _take_chunk(buffer.data) if buffer.is_reply else TokenizeChunk(b"", is_last=False)

@@ -33,7 +33,7 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import IO, Any, NamedTuple, NoReturn
 
-from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, ProtocolError
+from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, ProtocolError, facts_in
 from meshinfer.system.sockets import READABLE, Poller, socket_pair
 
 if sys.platform == "win32":
@@ -343,7 +343,8 @@ class MessageSocket:
 
 def error_line(error: MeshinferError) -> str:
     """The last line of a job that has failed."""
-    return json.dumps({"error": {"code": error.code, "what": error.what, "expected": error.expected, "do": error.do}})
+    texts = {"what": error.what, "expected": error.expected, "do": error.do}
+    return json.dumps({"error": {"code": error.code, **texts, **error.facts}})
 
 
 def last_line(output: bytes) -> bytes:
@@ -359,4 +360,4 @@ def reported_error(line: bytes | str) -> MeshinferError | None:
     except (ValueError, KeyError, TypeError):
         return None
     kind = ERRORS_BY_CODE.get(str(error.get("code")), MeshinferError)
-    return kind(what, expected=str(error.get("expected", "")), do=str(error.get("do", "")))
+    return kind(what, expected=str(error.get("expected", "")), do=str(error.get("do", "")), **facts_in(error))

@@ -523,7 +523,7 @@ class SimTransport:
                 answer = await self._answer(caller, method, payload)
             except MeshinferError as raised:
                 # Only what a real network would transfer: class and texts, without traceback, context or attributes.
-                error = type(raised)(raised.what, expected=raised.expected, do=raised.do)
+                error = type(raised)(raised.what, expected=raised.expected, do=raised.do, **raised.facts)
             except (
                 Exception
             ) as bug:  # a bug in a handler must not end the node; it is logged, and tests can check for it

@@ -230,7 +230,15 @@ class CallLine:
 def _decode_failure(body: bytes) -> MeshinferError:
     failure = decode(CallError, body, max_bytes=32 * 1024)
     kind = ERRORS_BY_CODE.get(failure.code, MeshinferError)
-    return kind(_one_line(failure.what), expected=_one_line(failure.expected), do=_one_line(failure.do))
+    return kind(
+        _one_line(failure.what),
+        expected=_one_line(failure.expected),
+        do=_one_line(failure.do),
+        reason=_one_line(failure.reason),
+        node=_one_line(failure.node),
+        summary=_one_line(failure.summary),
+        command=_one_line(failure.command),
+    )
 
 
 def _one_line(text: str) -> str:
@@ -283,7 +291,9 @@ class CallServer:
                         method, payload = _decode_request(body)
                         if self._accepted[peer] >= CALLS_AT_ONCE + CALLS_WAITING:
                             full = NoRoom(
-                                f"{self._accepted[peer]} of your calls run or wait here", do="send fewer at once"
+                                f"{self._accepted[peer]} of your calls run or wait here",
+                                do="send fewer at once",
+                                reason="busy",
                             )
                             # A WouldBlock is not caught: it disconnects a peer that floods this node and does not read.
                             outbox.send_nowait(encode_frame(FAILURE, number, _encode_failure(full)))
@@ -342,4 +352,7 @@ def _decode_request(body: bytes) -> tuple[str, bytes]:
 
 
 def _encode_failure(error: MeshinferError) -> bytes:
-    return encode(CallError(error.code, error.what[:4096], error.expected[:1024], error.do[:1024]))
+    summary, command = error.facts.get("summary", ""), error.facts.get("command", "")
+    texts = error.what[:4096], error.expected[:1024], error.do[:1024]
+    facts = error.reason[:32], error.node[:256], summary[:512], command if len(command) <= 512 else ""
+    return encode(CallError(error.code, *texts, *facts))

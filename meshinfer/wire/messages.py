@@ -514,3 +514,7 @@ class CallError:
     what: Annotated[str, sized(0, 4096)]
     expected: Annotated[str, sized(0, 1024)] = ""
     do: Annotated[str, sized(0, 1024)] = ""
+    reason: Annotated[str, sized(0, 32)] = ""
+    node: Annotated[str, sized(0, 256)] = ""
+    summary: Annotated[str, sized(0, 512)] = ""
+    command: Annotated[str, sized(0, 512)] = ""

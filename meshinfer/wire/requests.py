@@ -110,8 +110,8 @@ class GenerationFailed(MeshinferError):
 
 
 class NotReady(PeerLost):
-    """The instance that a request waited for did not become ready; `reason` says why. `epoch`: the one that broke, if any."""
+    """The instance that a request waited for did not become ready; `cause` says why. `epoch`: the one that broke, if any."""
 
     def __init__(self, reason: MeshinferError, epoch: int = 0) -> None:
-        self.reason, self.epoch = reason, epoch
-        super().__init__(reason.what, expected=reason.expected, do=reason.do)
+        self.cause, self.epoch = reason, epoch
+        super().__init__(reason.what, expected=reason.expected, do=reason.do, **reason.facts)

@@ -91,7 +91,7 @@ _PREVIEW_KEYS = frozenset(
         *("model_id", "sharding", "instance_meta", "memory_delta_by_node", "memory", "nodes", "seats", "error"),
         *("constraint", "predicted_hop_seconds", "binds", "reason", "topology_digest", "placement", "prediction"),
         "fetches",
-        "fitting_context_tokens",
+        *("fitting_context_tokens", "summary", "remedy", "fits_from_disk"),
         "kv_cache",
         "runs_on",
         "on_disk",

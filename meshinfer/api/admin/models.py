@@ -32,7 +32,7 @@ from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer,
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
-from meshinfer.api.errors import BadParameter
+from meshinfer.api.errors import BadParameter, openai_body
 from meshinfer.api.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
 from meshinfer.api.model_names import MeantModel, ModelNames
 from meshinfer.api.request_fields import node_named
@@ -327,6 +327,7 @@ def pull_json(pull: Pull) -> dict[str, Any]:
         "bytes_per_second": round(pull.bytes_per_second),
         "failure": str(pull.error) if pull.error else None,
         "failure_code": pull.error.code if pull.error else None,
+        "error": openai_body(pull.error)["error"] if pull.error else None,
         **({"notes": list(pull.notes)} if pull.notes else {}),
     }
 

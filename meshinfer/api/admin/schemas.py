@@ -8,6 +8,7 @@ from typing import Any, Literal, NotRequired
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.backend import ModelEntry, RunnerEntry
+from meshinfer.api.errors import OpenAiDetails
 from meshinfer.models.catalogue import KnownModel
 from meshinfer.planning.plan import Failover
 from meshinfer.planning.slow_nodes import NodeRemark
@@ -256,6 +257,7 @@ class PullAnswer(TypedDict):
     bytes_per_second: int
     failure: str | None
     failure_code: NotRequired[str | None]
+    error: NotRequired[OpenAiDetails | None]
     notes: NotRequired[list[str]]
 
 

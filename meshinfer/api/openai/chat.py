@@ -60,11 +60,12 @@ from meshinfer.api.request_fields import (
 from meshinfer.api.sampling_options import first_budget
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
-from meshinfer.api.sse import to_json
+from meshinfer.api.sse import comment, to_json
 from meshinfer.api.validation import shown, validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import CallDelta
+from meshinfer.wire.requests import Waiting
 
 # In one message.
 MAX_TOOL_CALLS = 1024
@@ -243,6 +244,20 @@ def _tools(body: ChatBody) -> Tools | None:
     return tools_of(body.tools or (), body.tool_choice, parallel=body.parallel_tool_calls)
 
 
+def _state_comment(waiting: Waiting) -> bytes:
+    """What the other comments say in words, as JSON."""
+    report = waiting.interruption
+    state = {
+        "phase": waiting.phase,
+        "done": round(waiting.done, 4),
+        "seconds_left": waiting.seconds_left or None,
+        "waits_for": waiting.waits_for,
+        "interruption": report and report.text,
+        "next_step": report and report.next_step,
+    }
+    return comment(f"meshinfer {to_json(state).decode()}")
+
+
 class ChatDialect(OpenAiDialect):
     """Encodes the response to one chat completion."""
 
@@ -267,6 +282,10 @@ class ChatDialect(OpenAiDialect):
 
     def warn(self, warnings: Sequence[str]) -> None:
         self._once = self._once | {"warnings": [*self._once.get("warnings", ()), *warnings]}
+
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        sign = super().sign_of_life(waiting)
+        return sign + _state_comment(waiting) if waiting and not self._heartbeat_as_delta else sign
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         logprobs = self._logprobs(piece.delta, model)

@@ -158,7 +158,7 @@ class MlxSums:
         try:
             self._check()
         except PipelineBroken as error:
-            return error.reason
+            return error.why
         allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * usual + self._progress.paging_seconds
         return f"a step did not end within {allowed:.0f} s" if seconds >= allowed else ""
 

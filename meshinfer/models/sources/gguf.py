@@ -191,6 +191,7 @@ def require_memory(weight_bytes: int, staging: PartialModel, *, may_use_disk: bo
             f"{name} needs {format_bytes(weight_bytes)} for its weights, "
             f"but this mesh has {format_bytes(staging.mesh_memory_bytes)} of memory",
             do=do,
+            reason="memory",
         )
 
 

@@ -56,7 +56,9 @@ def hub_answers(repository: str) -> Generator[None]:
     except (MeshinferError, KeyboardInterrupt):
         raise
     except UnicodeEncodeError as error:
-        raise BadInput("the hub's token contains invalid characters", do=_other_token()) from error
+        raise BadInput(
+            "the hub's token contains invalid characters", do=_other_token(), reason="needs_token"
+        ) from error
     except ValueError as error:  # not JSON
         raise web_page(_host(), "the hub's list of files") from error
     except Exception as error:
@@ -80,16 +82,20 @@ def refused(status: int, headers: Mapping[str, str], repository: str, text: str 
             f"{repository} is gated: access needs an account that has accepted its terms",
             do=f"accept the terms at {endpoint()}/{repository}, then "
             + ("pull again; the token needs the right to read gated repositories" if has_token else _LOG_IN),
+            reason="needs_token",
         )
     if status == 401 and has_token and code != "RepoNotFound":
         # The hub then refuses public repositories too.
         return BadInput(
-            f"the hub refuses the token of {_token_place()}: it is wrong or expired{detail}", do=_other_token()
+            f"the hub refuses the token of {_token_place()}: it is wrong or expired{detail}",
+            do=_other_token(),
+            reason="needs_token",
         )
     if status in (401, 404) and code != "EntryNotFound":
         return UnknownModel(
             f"{endpoint()} has no repository {repository}, or it is private",
             do="check its name" + ("" if has_token else f"; for a private one {_LOG_IN}"),
+            reason="" if has_token else "needs_token",
         )
     if status == 402:
         return BadInput(
@@ -97,7 +103,11 @@ def refused(status: int, headers: Mapping[str, str], repository: str, text: str 
             do=f"see {endpoint()}/settings/billing, or {ELSEWHERE}",
         )
     if status == 403:
-        return BadInput(f"the hub forbids downloading {repository}{detail}", do=f"{_other_token()}, or {ELSEWHERE}")
+        return BadInput(
+            f"the hub forbids downloading {repository}{detail}",
+            do=f"{_other_token()}, or {ELSEWHERE}",
+            reason="needs_token",
+        )
     if status == 407:
         return BadInput(
             "the proxy requires a user name and a password",

@@ -82,5 +82,5 @@ def headers_of(
         except (BadInput, CorruptModel) as error:
             engine_jobs.check_runs(staging.files, watch)  # a pull would give this reason, if it has one
             what = error.what.replace(str(staging.files), model_id)
-            raise type(error)(what, expected=error.expected, do=error.do) from error
+            raise type(error)(what, expected=error.expected, do=error.do, **error.facts) from error
         yield staging.files, card, files

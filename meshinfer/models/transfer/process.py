@@ -26,7 +26,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError, PeerLost
+from meshinfer.base.errors import ERRORS_BY_CODE, ErrorFacts, MeshinferError, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.threads import pause
 from meshinfer.base.units import MIB
@@ -155,6 +155,7 @@ class Failure:
     what: str
     expected: str
     do: str
+    facts: ErrorFacts | None = None
 
 
 REQUESTS = Registry(
@@ -282,7 +283,8 @@ class PieceProcess(PieceTransfers):
             if isinstance(reply, Urgency):
                 self._has_urgent_work = reply.has_urgent_work
         if isinstance(reply, Failure):
-            raise ERRORS_BY_CODE.get(reply.code, MeshinferError)(reply.what, expected=reply.expected, do=reply.do)
+            kind = ERRORS_BY_CODE.get(reply.code, MeshinferError)
+            raise kind(reply.what, expected=reply.expected, do=reply.do, **(reply.facts or {}))
         return reply
 
     def _exchange(self, request: Any, connection: socket.socket | None) -> Any:
@@ -487,7 +489,7 @@ def main(descriptor: int) -> None:
             try:
                 reply = worker.handle(request, agent.take_connection())
             except MeshinferError as error:
-                reply = Failure(error.code, error.what, error.expected, error.do)
+                reply = Failure(error.code, error.what, error.expected, error.do, error.facts)
         try:
             agent.send_bytes(ANSWERS.encode(reply))
         except OSError:  # the agent has ended

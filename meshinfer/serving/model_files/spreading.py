@@ -20,7 +20,16 @@ from typing import TypeVar
 
 import trio
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
+from meshinfer.base.errors import (
+    BadInput,
+    DeadlineExceeded,
+    ErrorFacts,
+    MeshinferError,
+    NoRoom,
+    PeerLost,
+    Refused,
+    UnknownModel,
+)
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
@@ -73,7 +82,7 @@ class _DisksFull(NoRoom):
     """These nodes have no disk space for their share."""
 
     def __init__(self, nodes: Collection[NodeId], first: MeshinferError) -> None:
-        super().__init__(first.what, expected=first.expected, do=first.do)
+        super().__init__(first.what, expected=first.expected, do=first.do, **first.facts)
         self.nodes = frozenset(nodes)
 
 
@@ -251,15 +260,18 @@ class Spreading:
         card, _ = await self._this_node.card_for_plan(model_id)
         settings = self._this_node.settings
         context = min(settings.context_tokens, card.max_context_tokens or settings.context_tokens)
-        wanted, why = Workload(context, settings.concurrency), "no node is free"
+        wanted, why, facts = Workload(context, settings.concurrency), "no node is free", ErrorFacts()
         for workload in (wanted, *wanted.with_fewer_sessions()):
             preview = await self._preview(model_id, workload, Constraints(exclude=tuple(full)))
             if preview.plans:
                 return preview.plans[0].placement.seats
-            why = preview.refusals[0].explanation if preview.refusals else why
+            if preview.refusals:
+                first = preview.refusals[0]
+                why, facts = first.explanation, ErrorFacts(reason=first.reason, summary=first.summary)
         raise NoRoom(
             f"this mesh cannot run {model_id}: {why}",
             do=f"see `meshinfer plan {model_id}`; for a shorter context, start this node with `meshinfer up --context`",
+            **facts,
         )
 
     async def _info_in_mesh(self, model_id: ModelId) -> ModelInfo | None:
@@ -365,7 +377,14 @@ class Spreading:
                 missing.update(await self._take(share.node_id, request))
             except MeshinferError as error:
                 name = self._this_node.called(share.node_id)
-                failures[share.node_id] = type(error)(f"{name}: {error.what}", expected=error.expected, do=error.do)
+                failures[share.node_id] = type(error)(
+                    f"{name}: {error.what}",
+                    expected=error.expected,
+                    do=error.do,
+                    reason=error.reason,
+                    node=name,
+                    summary=f"{name}: {error.summary}",
+                )
             if failures:
                 return
             left -= 1

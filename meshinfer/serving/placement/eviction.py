@@ -39,7 +39,7 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import with_pool
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.leasing import NEWS_SECONDS
+from meshinfer.serving.placement.leasing import NEWS_SECONDS, refusal_error
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.reachability import while_within_reach
 from meshinfer.serving.this_node import ThisNode
@@ -69,7 +69,9 @@ class MemoryInUse(NoRoom):
         self.models = frozenset(each.placement.model_id for each in busy)
         names = ", ".join(sorted(self.models))
         super().__init__(
-            f"{model_id} needs the memory of {names}, which is in use", do="try again when that model is idle"
+            f"{model_id} needs the memory of {names}, which is in use",
+            do="try again when that model is idle",
+            reason="busy",
         )
 
 
@@ -80,7 +82,9 @@ class PinnedInTheWay(NoRoom):
         self.instances = instances
         names = ", ".join(sorted({each.placement.model_id for each in instances}))
         super().__init__(
-            f"{model_id} does not fit beside the pinned {names}", do="unload the pinned model, or add a node"
+            f"{model_id} does not fit beside the pinned {names}",
+            do="unload the pinned model, or add a node",
+            reason="pinned",
         )
 
 
@@ -351,9 +355,7 @@ class Eviction:
         )
         if preview.plans or not preview.refusals or preview.refusals[0].constraint != "memory":
             return None
-        return NoRoom(
-            preview.refusals[0].explanation, do="`meshinfer plan MODEL` shows every candidate with its numbers"
-        )
+        return refusal_error(preview.refusals[0])
 
     async def _evict(self, victims: Sequence[Instance], for_model: ModelId) -> None:
         """Delete `victims`, and wait until this node sees their memory free.

@@ -18,7 +18,7 @@ import trio
 
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.planning.plan import Plan
+from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
@@ -50,6 +50,25 @@ CandidateSearch = Callable[[frozenset[NodeId]], Awaitable[Candidates]]
 
 class OldEpochLost(NoRoom):
     """No candidate could be placed, and a failed attempt has already replaced seats of the old epoch."""
+
+
+def refusal_error(refusal: Refusal | None, silent_names: str = "", kind: type[NoRoom] = NoRoom) -> NoRoom:
+    """The error for a planner's first refusal. `silent_names`: the nodes that it had to leave out."""
+    why = refusal.explanation if refusal else "no live node can hold the model"
+    do = (
+        ""
+        if refusal and refusal.constraint == "engine"
+        else "`meshinfer plan MODEL` shows every candidate with its numbers"
+    )
+    if silent_names:
+        what = f"{why.removesuffix('.')}. Left out, since they do not answer: {silent_names}"
+        return kind(
+            what, do=do, reason="node_away", node=silent_names, summary=f"there is no response from {silent_names}"
+        )
+    if refusal and refusal.summary:
+        what, remedy = str(kind(why, do=do)), refusal.remedy.removesuffix(".")
+        return kind(what, do=remedy, reason=refusal.reason, summary=refusal.summary)
+    return kind(why, do=do, reason=refusal.reason if refusal else "")
 
 
 class Leasing:
@@ -109,13 +128,8 @@ class Leasing:
         for _ in range(MAX_PLANNINGS):
             plans, refusals = await candidates(silent)
             if not plans:
-                why = refusals[0].explanation if refusals else "no live node can hold the model"
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
-                has_own_remedy = bool(refusals) and refusals[0].constraint == "engine"
-                raise error(
-                    f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
-                    do="" if has_own_remedy else "`meshinfer plan MODEL` shows every candidate with its numbers",
-                )
+                raise refusal_error(refusals[0] if refusals else None, names[:500], error)
             if drafts:
                 plans = await self._drafts.to_lease(instance_id, plans, ask, has_cut=has_cut)
             for candidate in plans:

@@ -49,6 +49,7 @@ class MemoryBudget:
                     f"its layers need {format_bytes(need_bytes)} and {format_bytes(free)} are free {where} "
                     f"({format_bytes(need_bytes - free)} short)",
                     do="free memory, or plan again with this node's current free memory",
+                    reason="memory",
                 )
 
     def _is_in_memory(self, new: HeldSeat) -> bool:

@@ -160,10 +160,10 @@ class Retries:
                 self._start_crashes += 1
                 return None
             self._unready += 1
-            self._refusals += error.epoch > 0 and isinstance(error.reason, CorruptModel | BadInput)
+            self._refusals += error.epoch > 0 and isinstance(error.cause, CorruptModel | BadInput)
             if self._unready < PLACING_TRIES and self._refusals < 2:
                 return None
-            error = error.reason
+            error = error.cause
         match error:
             case NodeAway():
                 self._waited_seconds += max(0.0, now - waiting_at)

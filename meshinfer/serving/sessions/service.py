@@ -190,11 +190,15 @@ class Sessions:
 
     def _admit(self, running: int, limit: int) -> trio.Nursery:
         if running >= limit:
-            raise NoRoom(f"this node has {limit} requests in flight", do="try again in a moment, or ask another node")
+            raise NoRoom(
+                f"this node has {limit} requests in flight",
+                do="try again in a moment, or ask another node",
+                reason="busy",
+            )
         if self._this_node.is_leaving:
             raise NodeLeaving("this node is leaving", do=_ASK_ANOTHER_NODE)
         if self._nursery is None:
-            raise NoRoom("this node is starting", do="try again in a moment, or ask another node")
+            raise NoRoom("this node is starting", do="try again in a moment, or ask another node", reason="busy")
         return self._nursery
 
     @asynccontextmanager

@@ -450,15 +450,17 @@ def test_complete_response():
 
 def test_failed_stream_does_not_end_with_done():
     (event,) = _events(_dialect(stream=True).failed(NoRoom("the mesh is full", do="wait")))
-    assert event == {
-        "error": {"message": "the mesh is full. Wait.", "type": "server_error", "param": None, "code": "no_room"}
-    }
+    standard = {"message": "the mesh is full. Wait.", "type": "server_error", "param": None, "code": "no_room"}
+    own = {"reason": "", "node": "", "summary": "the mesh is full", "remedy": "wait", "command": ""}
+    assert event == {"error": standard | own}
 
 
 def test_heartbeats_are_one_line_comments():
-    assert _dialect(stream=True).sign_of_life(Waiting("loading", 0.4)) == b": loading 40%\n"
-    with_estimate = Waiting("loading", 0.4, seconds_left=240)
-    assert _dialect(stream=True).sign_of_life(with_estimate) == b": loading 40%\n: 4 min left\n"
+    *words, state = _dialect(stream=True).sign_of_life(Waiting("loading", 0.4, seconds_left=240)).splitlines()
+    assert words == [b": loading 40%", b": 4 min left"]
+    nothing_lost = {"waits_for": "", "interruption": None, "next_step": None}
+    expected = {"phase": "loading", "done": 0.4, "seconds_left": 240, **nothing_lost}
+    assert json.loads(state.removeprefix(b": meshinfer ")) == expected
     assert _dialect(stream=True).sign_of_life(None) == b": alive\n"
 
 

@@ -279,7 +279,7 @@ async def test_heartbeats_are_sent_while_a_model_loads(tmp_path: Path):
         # On a busy machine, the first heartbeats may precede the load progress.
         while (beat := await anext(lines)) == ": alive":
             pass
-        beats = [beat, await anext(lines), await anext(lines)]
+        beats = [beat, *[await anext(lines) for _ in range(4)]][::2]  # each is followed by its JSON
         load.set()
         rest = [line async for line in lines]
     assert beats == [": loading 50%"] * 3
@@ -295,6 +295,7 @@ async def test_the_reason_of_a_pause_is_sent_at_once(tmp_path: Path):
         with trio.fail_after(20):
             while not (comment := await anext(lines)).startswith(":"):
                 pass
+            assert (await anext(lines)).startswith(': meshinfer {"phase":"repairing","done":0.5,')
         pace.set()
         rest = [line async for line in lines]
     assert comment == ": repairing 50%"

@@ -18,7 +18,7 @@ from typing import Any
 
 from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
-from meshinfer.api.errors import openai_body
+from meshinfer.api.errors import error_fields, openai_body
 from meshinfer.api.openai.responses.items import packed_summary
 from meshinfer.api.openai.responses.tools import Offered, OpenCall
 from meshinfer.api.sse import to_json, typed_event
@@ -164,7 +164,7 @@ class ResponsesDialect(Dialect):
 
     def failed(self, error: MeshinferError) -> bytes:
         code = _FAILURE_CODES.get(error.code, "server_error")
-        details = {"code": code, "message": openai_body(error)["error"]["message"]}
+        details = {"code": code, "message": openai_body(error)["error"]["message"], **error_fields(error)}
         failed = {"status": "failed", "error": details, "output": self._items}
         return self._event({"type": "response.failed", "response": {**self._head, **failed}})
 
