@@ -328,6 +328,8 @@ class Generation:
             breakers = partial(model.breaker_bits, ask.dry_breakers)
             sampling["dry_breakers"] = await trio.to_thread.run_sync(breakers, abandon_on_cancel=True)
         stop_token_ids = model.infill_stop_ids if ask.suffix else model.stop_token_ids
+        if prompts[0].grammar:  # it forbids all other special tokens, so the model could not end its turn
+            stop_token_ids = model.with_special_stops(stop_token_ids, ask.stops)
 
         def request(prompt: Prompt, answer: int) -> GenerateRequest:
             available = usable - len(prompt.token_ids)
@@ -472,7 +474,7 @@ class Generation:
         with self._metrics.session() as clock:
             async with within_budget(self._generate, request, prepared.thinking_budget, answer) as events:
                 while True:
-                    event = await events.receive()
+                    event = self.progress.rising(await events.receive())
                     self.progress.note(event)
                     match event:
                         case Generated(node_ids=node_ids, helper_ids=helpers):

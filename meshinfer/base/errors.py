@@ -32,7 +32,7 @@ class MeshinferError(Exception):
         what: what was wrong, with its numbers or names.
         expected: what would have been correct.
         do: what the reader can do about it.
-        reason: a keyword that refines `code`, and never changes. `docs/reference/http-api.md` lists them.
+        reason: a keyword that refines `code`, and never changes.
         node: the name of the laptop that the error is about.
         summary: the cause in one short sentence for users, if `what` has arithmetic or internal terms.
         command: the command that applies the remedy, if it is not the only one that `do` marks as code.

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
     from meshinfer.models import progress as job
 
+_UNCOUNTED = frozenset({"reading", "converting"})
+"""Phases that know their size, but not how far they are."""
+
 
 @contextmanager
 def bars() -> Generator[Callable[[job.Progress], None]]:
@@ -41,7 +44,7 @@ def bars() -> Generator[Callable[[job.Progress], None]]:
 
     def show(moment: job.Progress) -> None:
         nonlocal current
-        total = moment.total_bytes or None
+        total = None if moment.phase in _UNCOUNTED else moment.total_bytes or None
         if current is None or _kind(current[0]) != _kind(moment.what):
             _complete(drawn, current)
             current = (moment.what, drawn.add_task(moment.what, total=total))
@@ -87,7 +90,7 @@ def transfer_text(transfer: dict[str, Any]) -> str:
     if not total:
         return str(transfer["step"])
     text = f"{done / total:.0%} of {format_bytes(total)}"
-    if transfer.get("step", "").startswith("waiting"):
+    if transfer.get("phase", "downloading") != "downloading":
         return f"{text}, {printable(transfer['step'])}"
     return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
 

@@ -121,7 +121,9 @@ def pull_by_agent(url: str, api_key: str, wish: dict[str, Any]) -> str:
         for line in stream_lines(url, api_key, "/models/pull", wish):
             model = line.get("model_id", model)
             if "step" in line:
-                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
+                phase = line.get("phase", "downloading")
+                whose = "" if phase in {"downloading", "waiting"} else "step_"  # each kind of work has its own bar
+                show(Progress(line["step"], line[f"{whose}done_bytes"], line[f"{whose}total_bytes"], phase))
     return model
 
 

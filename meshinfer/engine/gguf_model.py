@@ -46,9 +46,10 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
         raise BadInput(
             f"{files[0].name} is a LoRA adapter in GGUF format, which cannot be applied",
             do="pull the adapter's directory as PEFT or mlx-lm saved it",
+            reason="unsupported_file",
         )
     if refusal := llama_refusal(header):
-        raise BadInput(f"{files[0].name} {refusal}", do="choose another model")
+        raise BadInput(f"{files[0].name} {refusal}", do="choose another model", reason="unsupported_file")
     needs_llama = bool(mlx_refusal(header) or gguf_pooling(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
     notes = write_text_files(header, directory)
@@ -73,7 +74,9 @@ def _check_with_llama(name: str, header: GgufHeader, directory: Path, *, runs_th
 
             check_loads(header)
     except CorruptModel as error:
-        raise BadInput(f"{name} cannot run: {error.what}", do="choose another model") from error
+        raise BadInput(
+            f"{name} cannot run: {error.what}", do="choose another model", reason="unsupported_file"
+        ) from error
 
 
 def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:

@@ -21,7 +21,6 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import KNOWN_HEADS, companion_of, held_as
-from meshinfer.models.engine_jobs import DESCRIBING
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull_process import pull_in_process
 
@@ -51,7 +50,7 @@ def pulling_beside(
 
     def note(progress: Progress) -> None:
         nonlocal latest, heard_at
-        is_described = progress.what.startswith(DESCRIBING)  # that step counts no bytes
+        is_described = progress.phase == "reading"  # that step counts no bytes
         if is_described or (progress.what, progress.done_bytes) != (latest.what, latest.done_bytes):
             latest, heard_at = progress, time.monotonic()
 

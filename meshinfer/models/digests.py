@@ -15,7 +15,7 @@ def sha256_of(path: Path, watch: ProgressObserver) -> str:
     """Hex digest of a file. Reads about 1.5 GB/s on a machine with SHA instructions, otherwise 0.4 GB/s."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        for chunk in read_chunks(file, f"verifying {path.name}", path.stat().st_size, watch):
+        for chunk in read_chunks(file, f"verifying {path.name}", path.stat().st_size, watch, "verifying"):
             digest.update(chunk)
     return digest.hexdigest()
 

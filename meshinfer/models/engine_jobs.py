@@ -18,7 +18,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start
 from meshinfer.models.formats.filenames import TOKENIZER
 from meshinfer.models.formats.gguf import gguf_parts
-from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.progress import ProgressObserver, PullPhase
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.async_processes import run_job
 from meshinfer.system.processes import ChildOutput, last_line, module_command, reported_error, run_watched
@@ -55,7 +55,7 @@ def describe(directory: Path, model_id: ModelId, watch: ProgressObserver, *, dig
     """
     size = 0 if digest else sum(path.stat().st_size for path in directory.iterdir())
     known = ["--digest", digest] if digest else []
-    line = _run(["describe", str(directory), model_id, *known], size, f"{DESCRIBING} {model_id}", watch)
+    line = _run(["describe", str(directory), model_id, *known], size, f"{DESCRIBING} {model_id}", watch, "reading")
     try:
         card = msgspec.json.decode(line, type=ModelCard, strict=True)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -125,17 +125,25 @@ def convert_gguf(
         *(["--only-headers"] if only_headers else []),
         *(["--take-source"] if take_source else []),
     ]
-    _run(["convert-gguf", str(source), str(destination), *options], size, f"converting {source.name}", watch)
+    _run(
+        ["convert-gguf", str(source), str(destination), *options],
+        size,
+        f"converting {source.name}",
+        watch,
+        "converting",
+    )
 
 
-def _run(arguments: list[str], size_bytes: int, what: str, watch: ProgressObserver) -> bytes:
+def _run(
+    arguments: list[str], size_bytes: int, what: str, watch: ProgressObserver, phase: PullPhase = "preparing"
+) -> bytes:
     """Run the engine and return the last line of its output."""
     allowed_seconds = _START_SECONDS + size_bytes / _BYTES_PER_SECOND
     done = run_watched(
         engine_command(*arguments),
         allowed_seconds,
         what,
-        lambda: watch(what, 0, size_bytes),
+        lambda: watch(what, 0, size_bytes, phase),
         do="check whether the disk works",
     )
     line = last_line(done.stdout)

@@ -210,7 +210,7 @@ class ModelPart:
         unlisted_bytes = 0
         for piece in wanted:
             if self._pieces.is_unchecked(piece):
-                watch(f"checking what is here of {self.info.card.model_id}")
+                watch(f"checking what is here of {self.info.card.model_id}", phase="verifying")
                 self._pieces.check(self, piece, buffer)
                 unlisted_bytes += piece.length
                 if unlisted_bytes >= _LIST_BYTES:

@@ -273,7 +273,7 @@ def with_checksums(
         if window[0] <= offset < window[1]:
             read_range(path, offset, buffer[:length], tensor)
             checksums[number] = checksum_of(buffer[:length])
-            watch(f"indexing {file.name}", done_before + offset + length, total or sum(file.lengths))
+            watch(f"indexing {file.name}", done_before + offset + length, total or sum(file.lengths), "indexing")
     return replace(file, checksums=b"".join(checksums))
 
 

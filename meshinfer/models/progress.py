@@ -14,9 +14,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, ClassVar
+from typing import IO, ClassVar, Literal
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import ModelId
@@ -40,6 +40,22 @@ _RATE_FILE = ".download-rate"
 """In the directory of the model store: bytes per second, as text."""
 _LEAST_BYTES = 16 * MIB
 """A smaller download mostly measures connection setup."""
+_LEAST_RATE_SECONDS = 1.0
+"""A shorter measurement mostly shows TCP's slow start. Raising it delays the first estimate of the time left."""
+
+PullPhase = Literal[
+    "preparing",
+    "downloading",
+    "waiting",
+    "copying",
+    "unpacking",
+    "verifying",
+    "reading",
+    "converting",
+    "indexing",
+    "storing",
+]
+"""The kind of a step. Only `downloading` and `waiting` count bytes of the download, from the hub or from other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +67,11 @@ class Progress:
     done_bytes: int
     total_bytes: int
     """0: unknown."""
+    phase: PullPhase = "downloading"
+
+    @property
+    def is_download(self) -> bool:
+        return self.total_bytes > 0 and self.phase in {"downloading", "waiting"}
 
 
 class Stopped(MeshinferError):
@@ -66,56 +87,77 @@ class ProgressObserver:
     progress: Callable[[Progress], None] = lambda _: None
     should_stop: Callable[[], bool] = lambda: False
 
-    def __call__(self, what: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        """Report the progress.
+    def __call__(self, what: str, done_bytes: int = 0, total_bytes: int = 0, phase: PullPhase | None = None) -> None:
+        """Report the progress. By default, a step is `downloading` if it counts bytes, and else `preparing`.
 
         Raises:
             Stopped: the job should end.
         """
         if self.should_stop():
             raise Stopped(f"stopped while {what}", do="pull again to continue from here")
-        self.progress(Progress(what, done_bytes, total_bytes))
+        self.progress(Progress(what, done_bytes, total_bytes, phase or ("downloading" if total_bytes else "preparing")))
 
 
-def read_chunks(file: IO[bytes], what: str, total_bytes: int, watch: ProgressObserver) -> Iterator[bytes]:
+def read_chunks(
+    file: IO[bytes], what: str, total_bytes: int, watch: ProgressObserver, phase: PullPhase = "copying"
+) -> Iterator[bytes]:
     """The rest of an open file. Reports the progress after each chunk, and raises as `watch`."""
     done_bytes = 0
     while chunk := file.read(CHUNK_BYTES):
         yield chunk
         done_bytes += len(chunk)
-        watch(what, done_bytes, total_bytes)
+        watch(what, done_bytes, total_bytes, phase)
 
 
 class TransferMeter:
-    """The progress of one job, and its rate in the last seconds."""
+    """Joins the steps of one job into a progress that only rises, and measures the rate of its download.
+
+    Each step counts its own bytes from 0. Those of the download are kept while later steps verify and index the files.
+    """
 
     def __init__(self) -> None:
-        self.progress = Progress("starting", 0, 0)
+        self.step = Progress("starting", 0, 0, "preparing")
+        """The current step, with its own bytes."""
+        self.progress = self.step
+        """The current step, with the bytes of the download. It has none if nothing is downloaded."""
+        self.share: float | None = None
+        """0 to 0.99, because steps of unknown length follow. Unlike the ratio of bytes, it stays if a download is added."""
+        self._earlier_bytes = 0
+        """Of downloads before the present one."""
         self._points: deque[tuple[float, int]] = deque()
         """Times and bytes of the current step, over RATE_SECONDS."""
 
     def measure(self, progress: Progress, now: float) -> None:
         """`now` is in seconds, on any monotonic clock."""
         points = self._points
-        if progress.total_bytes != self.progress.total_bytes or progress.done_bytes < self.progress.done_bytes:
+        is_other_step = (progress.phase, progress.total_bytes) != (self.step.phase, self.step.total_bytes)
+        if is_other_step or progress.done_bytes < self.step.done_bytes:
             points.clear()
         points.append((now, progress.done_bytes))
         while len(points) > 2 and points[1][0] < now - RATE_SECONDS:
             points.popleft()
-        self.progress = progress
+        done, total = self.progress.done_bytes, self.progress.total_bytes
+        if progress.is_download:
+            if self._earlier_bytes + progress.total_bytes != total:
+                self._earlier_bytes, total = done, done + progress.total_bytes
+            done = max(done, min(total, self._earlier_bytes + progress.done_bytes))
+            self.share = max(self.share or 0.0, min(0.99, done / total))
+        self.step, self.progress = progress, replace(progress, done_bytes=done, total_bytes=total)
 
     @property
     def bytes_per_second(self) -> float:
-        """0 if the rate is not known yet."""
-        if len(self._points) < 2:
+        """0 if the rate is not known yet, or if the current step downloads nothing."""
+        if len(self._points) < 2 or self.step.phase != "downloading":
             return 0.0
         (start, before), (end, after) = self._points[0], self._points[-1]
-        return (after - before) / (end - start) if end > start else 0.0
+        return (after - before) / (end - start) if end - start >= _LEAST_RATE_SECONDS else 0.0
 
     def report(self, model_id: ModelId) -> TransferReport:
         """The progress as it is announced to other nodes."""
         now = self.progress
-        return TransferReport(model_id, now.what[:128], now.done_bytes, now.total_bytes, round(self.bytes_per_second))
+        return TransferReport(
+            model_id, now.what[:128], now.done_bytes, now.total_bytes, round(self.bytes_per_second), now.phase
+        )
 
 
 # --- records for other processes -------------------------------------------------------------------
@@ -129,9 +171,9 @@ def noted(model_id: ModelId, root: Path, progress: Callable[[Progress], None]) -
         nonlocal next_at
         progress(moment)
         now = time.monotonic()
+        meter.measure(moment, now)
         if now >= next_at:
             next_at = now + NOTE_SECONDS
-            meter.measure(moment, now)
             with suppress(OSError):  # the disk may be full, and the pull reports that
                 new = root / f"{_FILE}.new"
                 new.write_bytes(encode(meter.report(model_id)))

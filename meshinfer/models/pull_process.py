@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -93,10 +94,14 @@ async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> Mo
         except ValueError:  # the process was killed in the middle of a line
             return
         if "what" in message:
-            progress(Progress(message["what"], message["done_bytes"], message["total_bytes"]))
+            progress(
+                Progress(
+                    message["what"], message["done_bytes"], message["total_bytes"], message.get("phase", "downloading")
+                )
+            )
         elif "note" in message:
             log.warning("%s", message["note"])
-            progress(Progress(message["note"], 0, 0))
+            progress(Progress(message["note"], 0, 0, "preparing"))
         elif message:
             result = line
 
@@ -133,7 +138,7 @@ def main(root: Path, what: str, *stage: str) -> None:
         nonlocal shown, next_at
         if moment.what != shown or time.monotonic() >= next_at:
             shown, next_at = moment.what, time.monotonic() + LINE_SECONDS
-            _print_message({"what": moment.what, "done_bytes": moment.done_bytes, "total_bytes": moment.total_bytes})
+            _print_message(asdict(moment))
 
     try:
         model_id = _pull(root, what, stage, ProgressObserver(show, stopping.is_set))

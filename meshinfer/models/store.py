@@ -261,7 +261,7 @@ class ModelStore:
         with suppress(OSError):
             os.utime(staging.files / TOKENIZER)  # agents load the text files again when this time changes
         (staging.files / MANIFEST).write_bytes(encode_manifest(manifest))
-        watch(f"storing {model_id}", manifest.size_bytes, manifest.size_bytes)
+        watch(f"storing {model_id}", manifest.size_bytes, manifest.size_bytes, "storing")
         publish_directory(staging.files, destination, staging.root / _REPLACED if staging.replaces else None)
         staging.discard()
         return info

@@ -83,7 +83,7 @@ class VerifiedPieces:
             if self._stamps.get(piece.number) != _stamp(stored, piece):
                 if not self.check(stored, piece, buffer):
                     yield piece
-                watch(f"verifying {piece.file}", done, total)
+                watch(f"verifying {piece.file}", done, total, "verifying")
 
 
 def _stamp(stored: StoredPieces, piece: Piece) -> object:

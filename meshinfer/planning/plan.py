@@ -128,7 +128,7 @@ class Refusal:
     @property
     def reason(self) -> str:
         """See `MeshinferError`."""
-        return "memory" if self.constraint == "memory" or (self.constraint == "cut" and self.memory) else ""
+        return "memory" if self.constraint == "memory" or (self.constraint == "cut" and self.memory) else "no_plan"
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,9 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.ids import InstanceId, NodeId, instance_id_for
+from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -50,6 +52,22 @@ class Instance:
     superseded: frozenset[tuple[int, str]] = frozenset()
     """(epoch, placement id) of superseded placements that are complete and still have sessions. They exist after a
     partition in which each side placed the instance."""
+
+    @property
+    def error_reason(self) -> str:
+        """`MeshinferError.reason` of `error`."""
+        if is_start_crash(self.error):  # CUDA's words, which nodes of every release pass on
+            return "start_crash"
+        return "memory" if self.error_code == OutOfMemory.code else "load_failed" if self.error_code else ""
+
+    @property
+    def failed_node_id(self) -> NodeId | None:
+        """The node on which `error` has occurred."""
+        reports = zip(self.placement.seats, self.reports, strict=True)
+        failed = (
+            seat for seat, report in reports if report and report.state == "failed" and report.error == self.error
+        )
+        return next((seat.node_id for seat in failed), None)
 
     @property
     def missing(self) -> tuple[NodeId, ...]:

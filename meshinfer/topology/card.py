@@ -176,6 +176,8 @@ class TransferReport:
     total_bytes: Count
     """0: not known."""
     bytes_per_second: Count
+    phase: Annotated[str, sized(0, 32)] = "downloading"
+    """See `models.progress.PullPhase`. Later releases may know more."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -525,9 +525,18 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         **({"seconds_left": instance.seconds_left} if instance.seconds_left else {}),
         **({"from_disk": True} if instance.placement.stands_in_for else {}),
         "error": instance.error,
+        **(_error_fields(instance) if instance.error else {}),
         "seats": seats,
         "placement": placement_to_json(instance.placement),
         **_speculation_field(instance),
+    }
+
+
+def _error_fields(instance: Instance) -> dict[str, Any]:
+    return {
+        "error_code": instance.error_code,
+        "error_reason": instance.error_reason,
+        "error_node_id": instance.failed_node_id,
     }
 
 

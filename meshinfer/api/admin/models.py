@@ -268,7 +268,7 @@ def follow_pull(
         lambda: line(pull) if pull else {},
         form.pop("last", {"complete": True}),
         status_wait_seconds=settings.api_first_token_wait_seconds if stream else math.inf,
-        has_begun=lambda: stream and pull is not None and pull.progress.total_bytes > 0,
+        has_begun=lambda: stream and pull is not None and pull.has_begun,
         notes=notes,
         **form,
     )
@@ -318,12 +318,16 @@ async def delete_model(backend: Backend, model_id: ModelId) -> list[RemainingCop
 
 
 def pull_json(pull: Pull) -> dict[str, Any]:
-    """A pull, with the bytes of its current step."""
+    """A pull, with the bytes of its download and those of its current step."""
     return {
         "model_id": pull.model_id,
         "step": pull.progress.what,
         "done_bytes": pull.progress.done_bytes,
         "total_bytes": pull.progress.total_bytes,
+        "phase": pull.progress.phase,
+        "progress": pull.share and round(pull.share, 4),
+        "step_done_bytes": pull.step.done_bytes,
+        "step_total_bytes": pull.step.total_bytes,
         "bytes_per_second": round(pull.bytes_per_second),
         "failure": str(pull.error) if pull.error else None,
         "failure_code": pull.error.code if pull.error else None,

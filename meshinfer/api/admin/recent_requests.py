@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import trio
@@ -50,6 +50,12 @@ class RequestProgress:
     """The nodes that shared its prefill."""
     client_key_id: str = ""
     """Empty if it has the owner's rights."""
+
+    def rising(self, event: GenerateEvent) -> GenerateEvent:
+        """The event, with no less progress than its phase has had. Several sources report on the same phase."""
+        if isinstance(event, Waiting) and event.phase == self.phase and event.done < self.phase_done:
+            return replace(event, done=self.phase_done)
+        return event
 
     def note(self, event: GenerateEvent) -> None:
         match event:

@@ -10,6 +10,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 from meshinfer.api.backend import ModelEntry, RunnerEntry
 from meshinfer.api.errors import OpenAiDetails
 from meshinfer.models.catalogue import KnownModel
+from meshinfer.models.progress import PullPhase
 from meshinfer.planning.plan import Failover
 from meshinfer.planning.slow_nodes import NodeRemark
 from meshinfer.topology.placement import Placement
@@ -63,6 +64,9 @@ class InstanceAnswer(TypedDict):
     seconds_left: NotRequired[int]
     from_disk: NotRequired[bool]
     error: str
+    error_code: NotRequired[str]
+    error_reason: NotRequired[str]
+    error_node_id: NotRequired[str | None]
     seats: list[SeatAnswer]
     placement: Placement
     speculation: NotRequired[SpeculationAnswer]
@@ -219,6 +223,7 @@ class TransferAnswer(TypedDict):
     node_name: str
     model_id: str
     step: str
+    phase: NotRequired[str]
     done_bytes: int
     total_bytes: int
     bytes_per_second: int
@@ -254,6 +259,10 @@ class PullAnswer(TypedDict):
     step: str
     done_bytes: int
     total_bytes: int
+    phase: NotRequired[PullPhase]
+    progress: NotRequired[float | None]
+    step_done_bytes: NotRequired[int]
+    step_total_bytes: NotRequired[int]
     bytes_per_second: int
     failure: str | None
     failure_code: NotRequired[str | None]

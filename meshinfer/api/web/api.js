@@ -1,12 +1,14 @@
 // Calls of this node's API. Paths are relative, so that the page also works behind a proxy with a prefix.
 
-/** The API refused a request, or could not be reached (`status` 0). */
+/** The API refused a request, or could not be reached (`status` 0). It has the fields of the error in `body` (api/errors.py). */
 export class ApiError extends Error {
   constructor(message, status, code = "", body = null) {
     super(message);
     this.status = status;
     this.code = code;
     this.body = body;
+    const { reason = "", node = "", summary = "", remedy = "", command = "" } = (typeof body?.error === "object" ? body.error : body) ?? {};
+    Object.assign(this, { reason, node, summary, remedy, command });
   }
 }
 

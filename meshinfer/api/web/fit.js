@@ -72,7 +72,7 @@ export function Fit({ model, onDone, canLoad = true }) {
           <option value="llama">llama.cpp</option>
         </select>
       </label>`}
-      ${hasLlama && (onDisk || refusals[0]?.error.includes("--experts-on-disk")) &&
+      ${hasLlama && (onDisk || refusals[0]?.fits_from_disk) &&
       html`<label class="choice">
         <input type="checkbox" checked=${onDisk} onChange=${(event) => setOnDisk(event.target.checked)} />
         Leave some experts on the disk

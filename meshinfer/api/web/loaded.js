@@ -73,7 +73,7 @@ function Instance({ instance }) {
       <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />
     </dl>
     <${Why} instance=${instance} />
-    ${instance.error && tone === "bad" && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}
+    ${instance.error && tone === "bad" && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped${instance.error_reason === "memory" ? " for lack of memory" : ""}.`} fix=${reload} role=${null} />`}
     <${Problem} ...${unloading.failure ?? loading.failure} model=${model} />
     <div class="row actions"><button type="button" disabled=${unloading.busy} onClick=${unload}>${unloading.busy ? "Unloading …" : "Unload"}</button></div>
   </li>`;

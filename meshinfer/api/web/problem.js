@@ -8,13 +8,12 @@ import { Icon } from "./icons.js";
 export const ADD_NODE = { label: "Add a laptop", href: "#/connect/add" };
 const SEE_MODELS = { label: "Choose another model", href: "#/models" };
 const DOCTOR = { copy: "meshinfer doctor" };
+const MOST_CHARACTERS = 200; // four lines on a phone
 
 /** By error code (api/errors.py): the sentence, given the model's name, and the fix unless that is to try again. */
 const KNOWN = {
   no_room: [(model) => `The mesh has too little free memory for ${model}.`, ADD_NODE],
-  no_disk: [(model) => `The disk is too full for ${model}.`, { label: "Choose models to delete", href: "#/models" }],
   context_length_exceeded: [(model) => `This message is too long for ${model}.`, SEE_MODELS],
-  no_room_for_context: [() => "The mesh has too little memory for a message this long.", ADD_NODE],
   body_too_large: [() => "This conversation is too large to send.", { label: "Start a new chat", href: "#/chat" }],
   no_chat_template: [(model) => `${model} is a base model without a chat template.`, SEE_MODELS],
   corrupt_model: [(model) => `The files of ${model} are damaged.`, SEE_MODELS],
@@ -27,17 +26,23 @@ const KNOWN = {
   protocol_error: [() => "Two nodes use incompatible protocols.", DOCTOR],
   internal: [() => "This node had an internal error."],
 };
-const INTERNAL_WORDS = /(?<!\S)(seat|epoch|instance|lease|runner)s?(?![\w/-])/;
 
-/** Whether a message is within the model's own limit, but beyond the usable context (api/generation.py). */
-function lacksMemoryForContext({ code, message }) {
-  return code === "context_length_exceeded" && /the model allows \d+ tokens/.test(message);
-}
+/** The same by reason, which takes precedence. Without a sentence, the error's summary is shown. */
+const REASONS = {
+  memory: KNOWN.no_room,
+  context_memory: [() => "The mesh has too little memory for a message this long.", ADD_NODE],
+  disk: [(model, node) => `The disk${node ? ` of ${node}` : ""} is too full for ${model}.`, { label: "Choose models to delete", href: "#/models" }],
+  pinned: [null, { label: "Choose a model to unload", href: "#/models" }],
+  node_away: [],
+  node_paused: [],
+  needs_token: [],
+  busy: [],
+  no_plan: [],
+  load_failed: [],
+};
 
-function known({ code, message }) {
-  if (code === "no_room" && / been (missing|paused) since /.test(message)) return []; // its own text names the laptop
-  if (lacksMemoryForContext({ code, message })) return KNOWN.no_room_for_context;
-  return KNOWN[code === "no_room" && /\bdisk\b/.test(message) ? "no_disk" : code] ?? [];
+function known({ code, reason }) {
+  return (code !== "queue_full" && REASONS[reason]) || (KNOWN[code] ?? []);
 }
 
 /** Whether the button of this error is "Try again". */
@@ -45,30 +50,28 @@ export function retries(error, fix) {
   return !(fix ?? known(error)[1]);
 }
 
-/** The cause in a text of the agent: `CAUSE; expected …. REMEDY.` (base/errors.py). Figures after a colon are details. */
-function firstSentence(message) {
-  const [cause] = message.trim().split(/; |(?<=[.?])\s+(?=[A-Z`])|\n/);
-  const [short] = cause.length > 110 ? cause.split(": ") : [cause];
-  return /[.?]$/.test(short) ? short : `${short}.`;
+/** A clause of the agent as a sentence. A long one is cut between words. */
+function ended(text) {
+  if (text.length > MOST_CHARACTERS) return `${text.slice(0, MOST_CHARACTERS).replace(/\s+\S*$/, "")} …`;
+  return /[.?]$/.test(text) ? text : `${text}.`;
 }
 
 /**
- * `error`: `{message, code}`. `sentence` and `fix` replace those that follow from it; a fix is `{label, href}`, `{label, act}` or
- * `{copy}` with a command, or false for a past error. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
+ * `error`: `{message, code}`, and `{reason, node, summary, command}` unless an earlier release has stored it (api/errors.py).
+ * `sentence` and `fix` replace those that follow from it; a fix is `{label, href}`, `{label, act}` or `{copy}` with a command,
+ * or false for a past error. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
  */
 export function Problem({ error, model, sentence, fix, retry, role = "alert", children }) {
   if (!error) return null;
-  const { message } = error;
+  const { message, reason, node, summary, command } = error;
   const [words, usualFix] = known(error);
-  const own = firstSentence(message);
-  const shown = sentence ?? words?.(model ? shortModel(model) : "this model") ?? (INTERNAL_WORDS.test(own) ? "The mesh could not do this right now." : own);
-  const command = message.match(/`(meshinfer [^`]+)`/)?.[1];
+  const shown = sentence ?? words?.(model ? shortModel(model) : "this model", node) ?? ended((summary || message).trim());
   const chosen = fix ?? usualFix ?? (retry ? { label: "Try again", act: retry } : command ? { copy: command } : DOCTOR);
   const hasMore = shown.replace(/\.$/, "") !== message.replace(/\.$/, "");
   return html`<div class="problem" role=${role}>
     <${Icon} name="warning" />
     <p>${sentence || words ? shown : said(shown)}</p>
-    ${fix && lacksMemoryForContext(error) && html`<${Fix} ...${ADD_NODE} />`}
+    ${fix && reason === "context_memory" && html`<${Fix} ...${ADD_NODE} />`}
     ${chosen && html`<${Fix} ...${chosen} />`}
     ${(hasMore || children) && html`<details><summary>Details</summary>${hasMore && html`<p>${said(message)}</p>`}${children}</details>`}
   </div>`;

@@ -74,23 +74,37 @@ export function Pull({ model, label, spread, alias }) {
   `;
 }
 
+/** By phase (models/progress.py). */
+const PHASES = {
+  downloading: "Downloading",
+  copying: "Copying the files",
+  unpacking: "Unpacking the files",
+  verifying: "Verifying the files",
+  reading: "Reading the layers",
+  converting: "Converting the model",
+  indexing: "Indexing the files",
+  storing: "Storing the model",
+};
+
 /** `node`: its name, unless it is this one. */
 function Progress({ pull, node, onCancel, stop = "Cancel" }) {
-  const { done_bytes: done, total_bytes: total, bytes_per_second: rate } = pull;
-  const left = rate > 0 && total > done ? `, ${seconds((total - done) / rate)} left` : "";
-  const pace = pull.step?.startsWith("waiting") ? pull.step : `${bytes(rate)}/s${left}`;
+  const { done_bytes: done, total_bytes: total, bytes_per_second: rate, phase = "downloading" } = pull;
+  const share = total ? (pull.progress ?? Math.min(0.99, done / total)) : null;
+  const step = (phase === "downloading" && !total ? null : PHASES[phase]) ?? (pull.step || "Starting …");
+  const pace = rate > 0 && total > done && `${bytes(rate)}/s, ${seconds((total - done) / rate)} left`;
+  const parts = [step[0].toUpperCase() + step.slice(1), total && percent(share), total > done && `${bytes(done)} of ${bytes(total)}`, pace];
   return html`<div class="transfer">
-    <progress value=${total ? done / total : null} aria-label=${pull.step || "Progress"} />
+    <progress value=${share} aria-label=${pull.step || "Progress"} />
     <div class="row">
-      <span class="grow">${node && `${node}: `}${total ? `${percent(done / total)} · ${bytes(done)} of ${bytes(total)} · ${pace}` : pull.step || "Starting …"}</span>
+      <span class="grow">${node && `${node}: `}${parts.filter(Boolean).join(" · ")}</span>
       <button type="button" class="quiet" onClick=${onCancel}>${stop}</button>
     </div>
   </div>`;
 }
 
-function Failed({ pull: { model_id: model, failure: message, failure_code: code }, retry, dismiss }) {
-  const isHopeless = ["model_not_found", "bad_input"].includes(code) && !/token|licen[cs]e/i.test(message);
-  const sentence = { peer_lost: `The source of ${shortModel(model)} cannot be reached.`, no_room: `The disk is too full for ${shortModel(model)}.` }[code];
+function Failed({ pull: { model_id: model, error }, retry, dismiss }) {
+  const isHopeless = ["model_not_found", "bad_input"].includes(error.code) && error.reason !== "needs_token";
+  const sentence = error.code === "peer_lost" ? `The source of ${shortModel(model)} cannot be reached.` : undefined;
   const fix = isHopeless ? { label: "Remove from the list", act: dismiss } : { label: "Try again", act: retry };
-  return html`<${Problem} error=${{ message, code }} model=${model} sentence=${sentence} fix=${fix} />`;
+  return html`<${Problem} error=${error} model=${model} sentence=${sentence} fix=${fix} />`;
 }

@@ -112,7 +112,9 @@ def locate(what: str, store: ModelStore, as_id: str | None, *, local: bool) -> t
         model_id = held.info.card.model_id if held else resolve(what, store)
     except UnknownModel as error:
         if local and Path(what).is_dir():
-            raise UnknownModel(error.what, do=f"for the directory here: `meshinfer models pull ./{what}`") from None
+            raise UnknownModel(
+                error.what, do=f"for the directory here: `meshinfer models pull ./{what}`", **error.facts
+            ) from None
         raise
     except BadInput:
         if ":" in what and "/" not in what and ollama_id(what):

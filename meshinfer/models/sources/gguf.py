@@ -107,7 +107,7 @@ def _take_template(file: Path, staging: PartialModel, watch: ProgressObserver) -
     if template := texts.pop(own.casefold(), None) or (texts.pop(JINJA_FILE, None) if is_alone else None):
         take_file(template, JINJA_FILE, staging, watch)
         make_plain(staging.files / JINJA_FILE)
-        staging.notes[:] = [note for note in staging.notes if "has no chat template" not in note]
+        staging.notes[:] = [note for note in staging.notes if note not in staging.template_notes]
         staging.notes.append(f"The chat template is {template.name}, instead of the GGUF file's.")
     derived = {path.name: path for path in staging.files.iterdir() if path.name in _SETTINGS}
     unused = [
@@ -132,11 +132,11 @@ def take_gguf(
         derive_files(parts, staging, watch)
     except BadInput as error:
         kind, _, name = staging.source.partition(" ")
-        if kind != "ollama" or not error.what.startswith(parts[0].name):
+        if kind != "ollama" or error.reason != "unsupported_file":
             raise
         header = read_model_header(parts, vocabulary=False)
         do = instead_of(name, header.architecture, header.tensor_bytes())
-        raise BadInput(f"Ollama's {name}{error.what.removeprefix(parts[0].name)}", do=do) from error
+        raise BadInput(error.what.replace(parts[0].name, f"Ollama's {name}", 1), do=do, reason=error.reason) from error
     names = dict(zip(parts, stored_gguf_names(len(parts)), strict=True))
     if projector and accepts_projector(parts[0], projector, staging, projector.name if projector.suffix else ""):
         names[projector] = PROJECTOR
@@ -176,6 +176,7 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
     if runs and derived.extra not in staging.mesh_extras:
         require_extra(derived.extra, typed_name(staging.model_id))
     staging.notes.extend(derived.notes)
+    staging.template_notes.extend(derived.notes)
 
 
 def require_memory(weight_bytes: int, staging: PartialModel, *, may_use_disk: bool = False) -> None:

@@ -160,7 +160,7 @@ def _named_as_on_hub(repository: HubRepository, files: Sequence[HubFile], direct
             what = what.replace(file.stored_name, f"{file.name} of {repository.name}")
         is_damaged = isinstance(error, CorruptModel)  # on the hub, so a new download would not help
         do = "choose another quantisation or repository" if is_damaged else error.do
-        raise type(error)(what, expected=error.expected, do=do) from error
+        raise type(error)(what, expected=error.expected, do=do, reason=error.reason) from error
 
 
 def _missing_bytes(beginning: Path, size_bytes: int) -> int:

@@ -227,13 +227,20 @@ class HubRepository:
         wanted = [file for file in wanted if not _is_complete(staging.files / file.stored_name, file)]
         partial_files = {file.name: staging.partial_file(file.stored_name) for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
-        have = sum(unfinished.stat().st_size for unfinished in partial_files.values() if unfinished.is_file())
+        begun = {name: unfinished.stat().st_size for name, unfinished in partial_files.items() if unfinished.is_file()}
+        have = sum(begun.values())
+        weights = [file for file in files if is_stored_weights(file.stored_name)]
+        # A pull that continues counts from where the last one stopped.
+        complete = sum(file.size_bytes or 0 for file in weights if file.name not in partial_files)
         require_free(staging.root, total - have, f"downloading {self.name}")
         progress, large = _SharedProgress(), [file for file in wanted if (file.size_bytes or 0) >= _LARGE_BYTES]
 
         def show(done: int) -> None:
             what = f"downloading {self.name}, {done} of {len(wanted)} files"
-            watch(progress.pause or what, sum(progress.done_by_name.copy().values()), total)
+            phase = "waiting" if progress.pause else "downloading"
+            done_bytes = complete + sum((begun | progress.done_by_name.copy()).values())
+            # Configs and tokenizers come first, and would take the progress to its end.
+            watch(progress.pause or what, done_bytes, complete + total, phase if weights else "preparing")
 
         with hub_errors(self.name), open_hub_client() as client:
 
@@ -269,7 +276,10 @@ class HubRepository:
                 self._download(client, revision, file, unfinished, progress, end, _DOWNLOADS_AT_ONCE)
 
             def show(_: int) -> None:
-                watch(progress.pause or what, progress.done_by_name.get(file.name, begin), file.size_bytes or end)
+                phase = "waiting" if progress.pause else "downloading"
+                watch(
+                    progress.pause or what, progress.done_by_name.get(file.name, begin), file.size_bytes or end, phase
+                )
 
             _in_parallel(fetch, [file], progress, show)
         move(unfinished, staging.files / file.stored_name)
@@ -317,7 +327,9 @@ class HubRepository:
                     more = missing_bytes(path, size)
                 resize(path, size)
 
-            _in_parallel(fetch, files, progress, lambda done: watch(progress.pause or what, done, len(files)))
+            _in_parallel(
+                fetch, files, progress, lambda done: watch(progress.pause or what, done, len(files), "preparing")
+            )
 
     def measure(self, revision: str, files: Sequence[HubFile], watch: ProgressObserver) -> list[HubFile]:
         """`files` with their sizes and digests. Many mirrors do not list these, so they are asked for each file."""

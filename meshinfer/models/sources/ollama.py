@@ -86,7 +86,7 @@ class OllamaSource:
         left_out = [each.kind for each in model.layers if each.kind not in (*_APPLIED, *_TEMPLATES)]
         if recipe := _recipe_file(model):
             (staging.files / RECIPE_FILE).write_bytes(recipe)
-            _correct_notes(model, staging.notes)
+            _correct_notes(model, staging)
         settings = _settings_of(model)
         left_out += [f"parameter {name}" for name in settings.parameters if name not in PARAMETERS]
         if settings != ModelSettings():
@@ -143,10 +143,11 @@ def _recipe_of(model: OllamaModel) -> OllamaRecipe:
     return OllamaRecipe("" if renderer else template, renderer, digest_hex(*blobs) if blobs else "")
 
 
-def _correct_notes(model: OllamaModel, notes: list[str]) -> None:
+def _correct_notes(model: OllamaModel, staging: PartialModel) -> None:
     """Replace the note on a GGUF file without a chat template if Ollama has one for it."""
     recipe = _recipe_of(model)
-    lacking = [note for note in notes if "has no chat template" in note]
+    notes = staging.notes
+    lacking = [note for note in notes if note in staging.template_notes]
     if lacking and (recipe.template or recipe.renderer in RENDERERS):
         notes.remove(lacking[0])
     elif lacking and recipe.renderer:

@@ -386,13 +386,17 @@ class ModelFiles:
         def copying(done_bytes: int, total_bytes: int) -> None:
             progress(Progress(f"copying {model_id} from other nodes", done_bytes, total_bytes))
 
+        def finishing(moment: Progress) -> None:
+            """The pieces were the download, so the remaining small files are not counted."""
+            progress(Progress(moment.what, 0, 0, "copying") if moment.is_download else moment)
+
         async with self._fetching.hold(model_id):
             try:
                 part = await self._fetch_pieces(info, lambda index: index.pieces, copying) if self._exchange else None
             except NotShared as error:
                 log.warning("%s: copying its files in control messages", error)
                 part = None
-            reader, watch = self._reader(info), _observer(progress)
+            reader, watch = self._reader(info), _observer(progress if part is None else finishing)
             await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces, reason=reason)
         if part is not None and self._exchange is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)

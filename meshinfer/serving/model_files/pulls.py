@@ -44,7 +44,23 @@ class Transfer:
 
     @property
     def progress(self) -> Progress:
+        """The current step, with the bytes of the download."""
         return self._meter.progress
+
+    @property
+    def step(self) -> Progress:
+        """The current step, with its own bytes."""
+        return self._meter.step
+
+    @property
+    def share(self) -> float | None:
+        """0 to 1; it never falls. None until a download begins."""
+        return self._meter.share
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether it works on the model's files."""
+        return bool(self.progress.total_bytes or self.step.total_bytes)
 
     @property
     def bytes_per_second(self) -> float:
@@ -78,7 +94,7 @@ class Transfers:
 
     def reports(self) -> tuple[TransferReport, ...]:
         """The transfers that have received bytes, one per model."""
-        found = {each.model_id: each.report() for each in self._running if each.progress.total_bytes}
+        found = {each.model_id: each.report() for each in self._running if each.has_begun}
         return tuple(found.values())
 
 

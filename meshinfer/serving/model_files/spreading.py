@@ -200,12 +200,12 @@ class Spreading:
                 if not waits or waited_seconds >= OUTAGE_SECONDS:
                     raise
                 why = error.what if self._are_alive(shares) else "a laptop no longer responds"
-                report(Progress(f"waiting for the network: {why}", 0, 0))
+                report(Progress(f"waiting for the network: {why}", 0, 0, "waiting"))
             pause_seconds = min(RETRY_SECONDS + waited_seconds, ANSWER_SECONDS)
             await trio.sleep(pause_seconds)
             waited_seconds += pause_seconds
             if shares and self._are_alive(shares):
-                report(Progress("sending the nodes their shares", 0, 0))
+                report(Progress("sending the nodes their shares", 0, 0, "copying"))
 
     async def _has_plan(self, model_id: ModelId) -> bool:
         try:
@@ -223,7 +223,7 @@ class Spreading:
         except MeshinferError as error:
             note = f"{repository} stays as it is stored, without a check for a newer version: {error.what}"
             log.warning("%s", note)
-            report(Progress(note, 0, 0))
+            report(Progress(note, 0, 0, "preparing"))
             return False
 
     def _nodes_here(self) -> set[NodeId]:
@@ -301,12 +301,8 @@ class Spreading:
 
         def download(moment: Progress) -> None:
             """Show the bytes of the whole model, not of the present files."""
-            is_download = total and moment.total_bytes and moment.what.startswith(("downloading", "waiting"))
-            report(
-                Progress(moment.what, done + (moment.done_bytes if is_download else reached), total)
-                if total
-                else moment
-            )
+            arrived = moment.done_bytes if moment.is_download else reached
+            report(Progress(moment.what, done + arrived, total, moment.phase) if total else moment)
 
         while True:
             try:
@@ -389,7 +385,7 @@ class Spreading:
                 return
             left -= 1
             what = "have their share of the files so far" if is_staged else "have their share"
-            report(Progress(f"{len(shares) - left} of {len(shares)} nodes {what}", 0, 0))
+            report(Progress(f"{len(shares) - left} of {len(shares)} nodes {what}", 0, 0, "copying"))
 
         async with trio.open_nursery() as nursery:
             for share in shares:

@@ -68,7 +68,7 @@ def refusal_error(refusal: Refusal | None, silent_names: str = "", kind: type[No
     if refusal and refusal.summary:
         what, remedy = str(kind(why, do=do)), refusal.remedy.removesuffix(".")
         return kind(what, do=remedy, reason=refusal.reason, summary=refusal.summary)
-    return kind(why, do=do, reason=refusal.reason if refusal else "")
+    return kind(why, do=do, reason=refusal.reason if refusal else "no_plan")
 
 
 class Leasing:
@@ -158,7 +158,9 @@ class Leasing:
         for why in failures:
             log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
         more = f" ({len(failures) - 1} other placements failed too)" if failures[1:] else ""
-        raise error(f"the nodes do not accept their layers: {failures[0][:500]}{more}", do="try again in a moment")
+        summary = "the laptops do not accept their layers"
+        what = f"the nodes do not accept their layers: {failures[0][:500]}{more}"
+        raise error(what, do="try again in a moment", reason="busy", summary=summary)
 
     async def _try(
         self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool
@@ -170,7 +172,11 @@ class Leasing:
         """
         if epoch > LAST_EPOCH:
             self._seats.saw_epoch(instance_id, LAST_EPOCH)
-            raise Refused(f"instance {instance_id} has no epoch left", do="try again to get another instance")
+            raise Refused(
+                f"instance {instance_id} has no epoch left",
+                do="try again to get another instance",
+                summary="the model could not be loaded again",
+            )
         placement = candidate.placement
         newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch)
         if tried.succeeded:
@@ -191,7 +197,11 @@ class Leasing:
         if tried.deletion is not None:
             await self._seats.delete(tried.deletion)  # so that this node knows of it from now on
         if is_void or (is_repair and tried.deletion is not None):
-            raise Refused(f"instance {instance_id} was deleted while it was being placed", do="ask again")
+            raise Refused(
+                f"instance {instance_id} was deleted while it was being placed",
+                do="ask again",
+                summary="the model was unloaded meanwhile",
+            )
         return replace(tried, epoch=max(epoch, newest))
 
     async def wait_until_in_view(self, placed: Placed) -> Instance | None:

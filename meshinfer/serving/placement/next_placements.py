@@ -170,7 +170,10 @@ class NextPlacements:
             if backoff.node_id in by_id
         )
         return NoRoom(
-            each[:1500], do=f"next attempt in {max(1, math.ceil(backoffs[0].seconds))} s; check `meshinfer status`"
+            each[:1500],
+            do=f"next attempt in {max(1, math.ceil(backoffs[0].seconds))} s; check `meshinfer status`",
+            reason="load_failed",
+            summary="the model keeps failing, and no other laptop can take its layers",
         )
 
     async def _candidates(
@@ -228,7 +231,9 @@ class NextPlacements:
 
 
 def _not_repeated(failure: BackOff) -> NoRoom:
-    return NoRoom(f"it fails to load ({failure.error})", do="it is not tried again without a request")
+    return NoRoom(
+        f"it fails to load ({failure.error})", do="it is not tried again without a request", reason="load_failed"
+    )
 
 
 def _is_held(seat: Seat, report: SeatReport | None, instance_id: InstanceId, among: Topology) -> bool:

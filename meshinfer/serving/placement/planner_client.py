@@ -30,6 +30,7 @@ from meshinfer.base.errors import (
     ERRORS_BY_CODE,
     BadInput,
     DeadlineExceeded,
+    ErrorFacts,
     MeshinferError,
     NoRoom,
     PeerLost,
@@ -169,10 +170,10 @@ class PlannerClient:
             current = usable()
             if current is None:
                 instance = best() or instance
-                raise NotReady(_failure_of(instance), instance.epoch)
+                raise NotReady(_failure_of(instance, self._this_node.called), instance.epoch)
             instance = current
         if instance.state == "broken":
-            raise NotReady(_failure_of(instance), instance.epoch)
+            raise NotReady(_failure_of(instance, self._this_node.called), instance.epoch)
         return instance
 
     async def _place_or_fail_over(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
@@ -354,10 +355,12 @@ class PlannerClient:
         return True
 
 
-def _failure_of(instance: Instance) -> MeshinferError:
-    """The error for a request that waited for `instance`."""
+def _failure_of(instance: Instance, called: Callable[[NodeId], str]) -> MeshinferError:
+    """The error for a request that waited for `instance`. `called` gives the name of a node."""
     what = f"{instance.placement.model_id} could not be loaded"
+    node = called(instance.failed_node_id) if instance.failed_node_id else ""
     if instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for:  # its node may still return
-        return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}")
+        return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}", node=node)
     why = instance.error or "a node was lost meanwhile"
-    return PeerLost(f"{what}: {why}", do="check `meshinfer status`, then try again")
+    facts = ErrorFacts(reason=instance.error_reason, node=node, summary=f"{what} on {node}" if node else what)
+    return PeerLost(f"{what}: {why}", do="check `meshinfer status`, then try again", **facts)

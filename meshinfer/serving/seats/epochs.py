@@ -38,6 +38,7 @@ class StaleEpoch(Refused):
             f"epoch {key.epoch} of instance {key.instance_id} is stale",
             expected=f"an epoch above {newest}",
             do="plan again with a higher epoch",
+            summary="another laptop has placed the model meanwhile",
         )
 
 
@@ -50,6 +51,7 @@ class DeletedMeanwhile(Refused):
             f"instance {key.instance_id} was deleted while it was being placed",
             expected=f"an attempt that begins above epoch {void}",
             do="ask for the model again",
+            summary="the model was unloaded meanwhile",
         )
 
 

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
-from meshinfer.models.engine_crashes import START_TRIES, is_start_crash
+from meshinfer.models.engine_crashes import START_TRIES
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, NodeAway
 from meshinfer.serving.instances import Instance
@@ -156,7 +156,7 @@ class Retries:
             if error.epoch and error.epoch == self._broken[0] and now < self._broken[1] + GOSSIP_SECONDS:
                 return Pause("repairing", RETRY_SECONDS)
             self._broken = error.epoch, now
-            if is_start_crash(error.what) and self._start_crashes < START_TRIES:
+            if error.reason == "start_crash" and self._start_crashes < START_TRIES:
                 self._start_crashes += 1
                 return None
             self._unready += 1

@@ -151,7 +151,7 @@ async def test_early_errors_have_their_status(
             "POST", "/api/chat", json={"model": model, "messages": HELLO, "stream": stream, **options}
         )
     assert answer.status_code == status
-    assert list(answer.json()) == ["error"]
+    assert isinstance(answer.json()["error"], str)
 
 
 async def test_failure_in_mid_stream_raises_the_clients_own_exception(tmp_path: Path):

@@ -344,7 +344,7 @@ async def test_a_failure_after_heartbeats_is_sent_in_the_stream(tmp_path: Path):
         lines = response.aiter_lines()
         assert (await anext(lines)).startswith(":")
         load.set()
-        rest = [line async for line in lines if line]
+        rest = [line async for line in lines if line and not line.startswith(":")]
     assert response.status_code == 200
     (event,) = rest
     assert json.loads(event.removeprefix("data: "))["error"]["code"] == "no_room"
