@@ -24,6 +24,9 @@ _MARKER_TOKENS = 16
 MAX_BIASED_TOKENS = 1024
 """The limit of `wire.records.Sampling`."""
 
+MAX_STOP_TOKEN_IDS = 64
+"""The limit of `wire.records.OpenSession`."""
+
 TEMPLATE_TIME = "meshinfer_time"
 """An argument of every chat template: the local time that it prints instead of the current one, in ISO format."""
 
@@ -205,6 +208,11 @@ class TextSide:
     def special_ids(self) -> Mapping[str, int]:
         """The special tokens by name."""
         return {name: token_id for token_id, name in self._special_text.items()}
+
+    def with_special_stops(self, token_ids: Sequence[int], stops: Sequence[str]) -> tuple[int, ...]:
+        """`token_ids`, and the special tokens that are stop strings."""
+        special = (self.special_ids[name] for name in map(str.strip, stops) if name in self.special_ids)
+        return tuple(dict.fromkeys([*token_ids, *special]))[:MAX_STOP_TOKEN_IDS]
 
     def begins_reasoning(self, prompt_ids: Sequence[int]) -> bool:
         """Whether the prompt ends with the marker before reasoning, so that the completion begins inside."""

@@ -59,6 +59,7 @@ from meshinfer.text.interface import (
     BY_TEMPLATE,
     KEPT_RECIPES,
     MAX_BIASED_TOKENS,
+    MAX_STOP_TOKEN_IDS,
     TEMPLATE_TIME,
     Continuation,
     EncodedInput,
@@ -76,9 +77,6 @@ from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_c
 from meshinfer.text.turn_markers import TurnMarkers, learn_markers
 from meshinfer.wire.images import IMAGE_MARK
 from meshinfer.wire.records import MAX_BREAKER_BYTES
-
-MAX_STOP_TOKEN_IDS = 64
-"""The limit of `wire.records.OpenSession`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""

@@ -165,8 +165,10 @@ class Cases:
 
     def _options(self, needed: tuple[str, ...] = ()) -> dict[str, Any]:
         dice = self._dice
+        # Of two stops that end in one token, Ollama takes the first in the list.
+        stops = [*dice.choice(((), ("never",), (" four",))), dice.choice(_STOPS)]
         options = {name: dice.choice(values) for name, values in _OPTIONS.items() if name in needed or self.chance(0.2)}
-        return options | ({"stop": dice.sample(_STOPS, dice.randrange(1, 3))} if self.chance(0.4) else {})
+        return options | ({"stop": stops} if self.chance(0.4) else {})
 
     def request(self, parameters: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         """A route and a body for a model with these parameters. Together they leave only the likeliest token."""

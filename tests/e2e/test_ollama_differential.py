@@ -75,10 +75,15 @@ class Side:
 
 def _differs_by_design(settings: dict[str, Any], body: dict[str, Any]) -> tuple[str, ...]:
     """The parts of an outcome that may differ."""
-    messages = body.get("messages", [{}])
+    messages, template = body.get("messages", [{}]), settings["template"]
+    has_calls = any("tool_calls" in each for each in messages)
+    if has_calls and ".Tools" in template and "tools" not in body:  # the conversation may keep its earlier tools
+        return "prompt", "prompt tokens", "tokens", "text", "end"
     precedes_examples = settings["messages"] and messages[0].get("role") == "system"
-    has_calls_as_text = any("tool_calls" in each for each in messages) and ".ToolCalls" not in settings["template"]
-    return ("prompt", "prompt tokens") if precedes_examples or has_calls_as_text else ()
+    thinks_otherwise = "template" in body and (".Thinking" in body["template"]) != (".Thinking" in template)
+    has_other_prompt = precedes_examples or thinks_otherwise or (has_calls and ".ToolCalls" not in template)
+    may_precede_call = "tools" in body and "\n" in (settings | body["options"]).get("stop", ())
+    return (*(("prompt", "prompt tokens") if has_other_prompt else ()), *(("tokens",) if may_precede_call else ()))
 
 
 def _create(way: str, lines: list[str], sides: tuple[Side, Side], name: str, ollama: RealOllama, home: Path) -> None:

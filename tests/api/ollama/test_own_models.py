@@ -221,3 +221,8 @@ async def test_values_out_of_range_count_as_in_ollama(server: Server):
     assert (own.repetition_penalty, own.frequency_penalty * own.penalty_factor, own.penalty_last_n) == (1, 3, 64)
     assert (own.top_p, own.top_k, own.temperature) == (1, 2, 0)
     assert "'top_p' is 90, which counts as 1" in reply.headers["x-meshinfer-warning"]
+
+
+async def test_a_grammar_lets_the_model_end_with_its_special_stop(server: Server):
+    await post(server, "/api/chat", model=MODEL, messages=HELLO, format="json", options={"stop": ["<|im_start|>"]})
+    assert tiny_tokenizer().token_to_id("<|im_start|>") in server.backend.requests[-1].stop_token_ids
