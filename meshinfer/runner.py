@@ -4,6 +4,7 @@
     describe DIRECTORY ID     print the model's card, and list in the directory which stages need each tensor
     check DIRECTORY           tell from its config whether a model can run here
     tokenizer DIRECTORY       make tokenizer.json from older tokenizer files
+    template FILE             tell whether a chat template compiles
     derive DIRECTORY FILE…    write the config and the text files of a GGUF model
     convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory, as earlier releases stored it
     accelerator               print which device this machine computes on
@@ -33,6 +34,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -106,6 +108,7 @@ def main() -> None:
     describe.add_argument("--digest", default="", help="of its files, if it is known; otherwise they are all read")
     commands.add_parser("check").add_argument("directory", type=Path)
     commands.add_parser("tokenizer").add_argument("directory", type=Path)
+    commands.add_parser("template").add_argument("file", type=Path)
     derive = commands.add_parser("derive")
     derive.add_argument("directory", type=Path)
     derive.add_argument("files", type=Path, nargs="+")
@@ -148,6 +151,8 @@ def main() -> None:
             _job(lambda: _check(given.directory))
         case "tokenizer":
             _job(lambda: _tokenizer(given.directory))
+        case "template":
+            _job(lambda: _template(given.file))
         case "derive":
             _job(lambda: _derive(given.files, given.directory))
         case "convert-gguf":
@@ -401,6 +406,16 @@ def _derive(files: list[Path], directory: Path) -> str:
 def _check(directory: Path) -> str:
     find_engine().check(directory)
     return json.dumps({"runs": True})
+
+
+def _template(file: Path) -> str:
+    from meshinfer.text.chat_template import ChatTemplate  # noqa: PLC0415 - loads Jinja
+
+    try:
+        ChatTemplate(file.read_text(encoding="utf-8"), {}, datetime.now)
+    except (MeshinferError, UnicodeDecodeError) as error:
+        raise BadInput(error.what if isinstance(error, MeshinferError) else "it is not text") from error
+    return json.dumps({"compiles": True})
 
 
 def _tokenizer(directory: Path) -> str:

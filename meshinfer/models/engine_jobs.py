@@ -76,6 +76,11 @@ def check_runs(directory: Path, watch: ProgressObserver) -> None:
     _run(["check", str(directory)], 0, "checking whether the model can run here", watch)
 
 
+def check_template(file: Path, watch: ProgressObserver) -> None:
+    """Raises BadInput if the Jinja program in `file` does not compile. Or DeadlineExceeded, or Stopped."""
+    _run(["template", str(file)], 0, "checking the chat template", watch)
+
+
 def complete_tokenizer(directory: Path, watch: ProgressObserver) -> None:
     """Make `tokenizer.json` in `directory` from the model's other tokenizer files, if it is missing.
 

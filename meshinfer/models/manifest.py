@@ -109,6 +109,10 @@ class Manifest:
         return f"{self.hub} {name}" if kind == "hub" and self.hub else ""
 
     @property
+    def digests(self) -> set[str]:
+        return {file.sha256 for file in self.info.files}
+
+    @property
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.info.files)
 

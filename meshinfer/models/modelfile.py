@@ -129,7 +129,7 @@ class Modelfile:
 
 def is_bare(template: str) -> bool:
     """Whether a Go template adds nothing to the prompt."""
-    return re.sub(r"[\s-]", "", template) in {"", "{{.Prompt}}", "{{.Prompt}}{{.Response}}"}
+    return re.sub(r"\s|(?<={{)-|-(?=}})", "", template) in {"", "{{.Prompt}}", "{{.Prompt}}{{.Response}}"}
 
 
 def sized_renderer(renderer: str, billions: float) -> str:
@@ -178,6 +178,8 @@ def parse_modelfile(text: str, file: str = "Modelfile") -> Modelfile:
                 raise _unknown(place, "instruction", instruction, _INSTRUCTIONS, do)
     if not texts.get("FROM"):
         raise BadInput(f"{file} names no model", expected="a line such as `FROM qwen3-8b`")
+    if texts.get("RENDERER") and not is_bare(texts.get("TEMPLATE", "")):
+        notes.append(f"{places['TEMPLATE']}: TEMPLATE is not applied: the RENDERER replaces it, as in Ollama.")
     settings = ModelSettings(texts.get("SYSTEM", ""), parameters, tuple(messages), texts.get("LICENSE", ""))
     settings = settings.with_recipe(texts.get("TEMPLATE", ""), texts.get("RENDERER", ""))
     return Modelfile(texts["FROM"], settings, tuple(notes), places)

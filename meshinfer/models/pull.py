@@ -129,7 +129,7 @@ def follow(
 ) -> None:
     """Replace a model that follows another program with the present version there. Downloads nothing. Raises as `pull`."""
     held = store.manifest(model_id)
-    if held and held.provenance.follows and (source := source_now(held.provenance.follows)):
+    if held and held.provenance.follows and (source := source_now(held.provenance.follows, held.digests)):
         job = _Pull(store, watch, describe, False, False, lambda _: None, mesh_extras, 0, source, only_updates=True)
         job.run(model_id, source.path if is_absolute(held.origin) else held.origin)
 

@@ -81,7 +81,12 @@ class TextAnswer:
         self._detokeniser = model.detokeniser(continues=continues)
         self._scanner = StopScanner(stops)
         markers = _markers_of(model, tools) if channels else ()
-        self._hidden = _HiddenStops(hidden_stops(stops, model.special_ids if stops else (), markers), stops)
+        names = model.special_ids if stops else ()
+        hidden = hidden_stops(stops, names, markers)
+        if isinstance(self._parts, MarkedParts) and not tools:  # otherwise "end" would stop at a channel's `<|end|>`
+            others = (stop for stop in stops if stop not in hidden and not any(stop in each for each in markers))
+            hidden += [stop for stop in others if any(stop in name for name in names)]
+        self._hidden = _HiddenStops(hidden, stops)
         self._stop_token_ids = frozenset((*model.stop_token_ids, *stop_token_ids))
         self._unfinished: list[Generated] = []
         """Tokens of a character that is not complete."""

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.formats.filenames import JINJA_FILE
-from meshinfer.models.modelfile import OWN_TEMPLATE, RENDERERS
+from meshinfer.models.modelfile import OWN_TEMPLATE, RENDERERS, is_bare
 from meshinfer.text.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.files import TemplateSources, read_object, stored_recipe, template_sources
 from meshinfer.text.gguf.templates import is_fallback
@@ -47,12 +47,13 @@ def chosen_templates(
     if recipe:
         own = TemplateSources(*(each and each.rpartition(OWN_TEMPLATE)[2] for each in (own.chat, own.tools)))
     jinja = "" if is_fallback(own.chat or "") else own.chat or ""
+    replaced = {} if is_bare(template) else {"chat": "the TEMPLATE is not applied: the RENDERER replaces it"}
     if not jinja and renderer in RENDERERS:
-        return ChosenTemplates(FAMILY_TEMPLATES[RENDERERS[renderer]])
+        return ChosenTemplates(FAMILY_TEMPLATES[RENDERERS[renderer]], None, replaced)
     if not jinja and renderer:
         return ChosenTemplates(own.chat, own.tools, {"chat": f"the RENDERER {renderer} is not available"})
     if renderer or not template:
-        return ChosenTemplates(own.chat, own.tools)
+        return ChosenTemplates(own.chat, own.tools, replaced)
     try:
         go = compiled_template(template, clock)
     except BadInput as error:  # it may need a function of a later Ollama
@@ -72,6 +73,9 @@ def compiled_template(source: str, clock: Callable[[], datetime] = datetime.now)
 
 
 def _notes(go: GoChatTemplate, jinja: str, *, has_tool_template: bool) -> Iterator[tuple[str, str]]:
+    if go.names.isdisjoint(("prompt", "messages")):
+        hint = f". It looks like Jinja, which belongs in {JINJA_FILE}" if "{%" in go.source else ""
+        yield "chat", f"the TEMPLATE has neither .Prompt nor .Messages, so it leaves out the user's text{hint}"
     if go.names.isdisjoint(("system", "messages")):
         yield "system", "the TEMPLATE has no .System, so it leaves out the system prompt"
     if "enable_thinking" in jinja and "think" not in go.names:

@@ -79,3 +79,9 @@ def test_unused_instructions_are_named_with_their_lines():
 def test_errors_name_their_line(line: str, said: str):
     with pytest.raises(BadInput, match=f"line 3: .*{said}"):
         parse_modelfile(f"FROM tiny\n\n{line}\n")
+
+
+def test_a_template_that_a_renderer_replaces_is_named() -> None:
+    assert not parse_modelfile("FROM a\nRENDERER qwen3.5\nTEMPLATE {{- .Prompt -}}").notes
+    (note,) = parse_modelfile("FROM a\nRENDERER qwen3.5\nTEMPLATE - {{ .Prompt }}").notes
+    assert "TEMPLATE is not applied" in note

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 import pytest
 
 from meshinfer.text.chat_template import ChatTemplate
@@ -36,9 +39,14 @@ def test_text_that_only_begins_one_is_kept() -> None:
     assert outcome("\n<|im_start|>user", "a\n<|im_start|>us") == ("a\nus", "", 0, None)
 
 
-def outcome(stop: str, written: str) -> tuple[str, str, int, str | None]:
+def test_a_part_of_a_special_token_stops_but_spares_markers() -> None:
+    assert outcome("im_start", "Rome.<|im_start|>user", ()) == ("Rome.", "", 0, "im_start")
+    assert outcome("think", "<think>Hm</think>text", ()) == ("text", "Hm", 0, None)
+
+
+def outcome(stop: str, written: str, tools: Sequence[Any] = TOOLS) -> tuple[str, str, int, str | None]:
     model = TextModel(tiny_tokenizer(), ChatTemplate(THINKING_TEMPLATE, {}, lambda: None), {}, [], 99, "secret")  # type: ignore[arg-type]
-    answer = TextAnswer(model, [stop], tools=TOOLS)
+    answer = TextAnswer(model, [stop], tools=tools)
     deltas = [answer.push(Generated(index, each)) for index, each in enumerate(tiny_tokenizer().encode(written).ids)]
     deltas.append(answer.finish())
     return "".join(it.text for it in deltas), "".join(it.reasoning for it in deltas), answer.calls, answer.stop

@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, NotRequired, TypeVar
 
-from pydantic import Field, WithJsonSchema
+from pydantic import BeforeValidator, Field, WithJsonSchema
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.embeddings.job import MAX_INPUTS, Embedded, EmbeddingInput
 from meshinfer.api.embeddings.vectors import as_base64, object_with_list, sigmoid, vectors_of
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.ollama.options import effective
 from meshinfer.api.ollama.request import parse_keep_alive
 from meshinfer.api.request_fields import (
     Int,
@@ -126,7 +127,7 @@ def adapt_embeddings(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
 
 
 class _Options(Tolerant):
-    num_ctx: TokenLimit | None = None
+    num_ctx: Annotated[TokenLimit | None, BeforeValidator(lambda value: effective("num_ctx", value))] = None
 
 
 class _OllamaBody(Tolerant):

@@ -46,25 +46,25 @@ class Options(Tolerant, SamplingOptions):
     @model_validator(mode="before")
     @classmethod
     def _clamped(cls, given: Any) -> Any:
-        return {name: _effective(name, each) for name, each in given.items()} if isinstance(given, Mapping) else given
+        return {name: effective(name, each) for name, each in given.items()} if isinstance(given, Mapping) else given
 
 
 def with_penalty_window(options: Mapping[str, Any]) -> dict[str, Any]:
     """`options` with Ollama's window, if they have a penalty and no window."""
-    has_penalty = any(_effective(name, options.get(name, off)) != off for name, off in _PENALTIES.items())
+    has_penalty = any(effective(name, options.get(name, off)) != off for name, off in _PENALTIES.items())
     return {**(PENALTY_WINDOW if has_penalty else {}), **options}
 
 
 def clamping_notes(options: Mapping[str, Any]) -> list[str]:
     """A sentence for each option that is out of range, such as `top_p` as a percentage."""
     return [
-        f"'{name}' is {value}, which counts as {_effective(name, value)}"
+        f"'{name}' is {value}, which counts as {effective(name, value)}"
         for name, value in options.items()
         if name in _RANGES and _is_number(value) and not _RANGES[name][0] <= value <= _RANGES[name][1]
     ]
 
 
-def _effective(name: str, value: Any) -> Any:
+def effective(name: str, value: Any) -> Any:
     if not _is_number(value) or not (limits := _WHOLE.get(name) or _RANGES.get(name)):
         return value
     value = min(max(int(value) if name in _WHOLE else value, limits[0]), limits[1])

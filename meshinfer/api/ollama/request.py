@@ -91,7 +91,7 @@ def _lower(role: Any) -> Any:
 
 
 class _Message(Tolerant):
-    role: Annotated[str, Field(pattern=r"^\w[\w .-]{0,63}$"), BeforeValidator(_lower)]
+    role: Annotated[str, Field(pattern=r"^(\w[\w .-]{0,63})?$"), BeforeValidator(_lower)]
     """`system`, `developer`, `user`, `assistant`, `tool`, or one that the model's template knows."""
     content: Annotated[str, BeforeValidator(join_parts, json_schema_input_type=TextContent)] = ""
     thinking: str | None = None

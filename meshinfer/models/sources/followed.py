@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,6 +12,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.manifest import FollowedSource
+from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama_store import present_manifest, read_ollama_manifest
 from meshinfer.models.sources.other_stores import (
     HUB_CACHE,
@@ -33,14 +36,15 @@ def followed_source(found: FoundModel) -> FollowedSource:
     return FollowedSource(found.program, str(root), str(found.path), _state(found.program, found.path), inode)
 
 
-def source_now(known: FollowedSource) -> FollowedSource | None:
+def source_now(known: FollowedSource, digests: Collection[str] = ()) -> FollowedSource | None:
     """The present state of a source; None if its program has removed it.
 
     A store that is unreadable or missing as a whole counts as unchanged: its disk may be disconnected. So does one of
     Ollama with a damaged manifest or an unknown layout.
 
     The store may have moved. A folder that the user has chosen since then counts if it has the model. A default folder
-    counts only if the model is gone from the old one, and that is not a chosen one whose disk is missing.
+    counts only if the old one has lost the model. If the old one is missing, the default one must have the same model:
+    unchanged, or with weights that are among `digests`.
     """
     now, old = _at_its_place(known), _store_of(known)
     chosen, usual = store_roots(known.program)
@@ -49,9 +53,19 @@ def source_now(known: FollowedSource) -> FollowedSource | None:
         if root != old:
             moved = {name: str(root / Path(getattr(known, name)).relative_to(old)) for name in ("root", "path")}
             there = replace(known, **moved, root_inode=0)
-            if (found := _at_its_place(there)) and found is not there:
+            found = _at_its_place(there)
+            if found and found is not there and (root in chosen or now is None or _is_same(found, known, digests)):
                 return found
     return now
+
+
+def _is_same(found: FollowedSource, known: FollowedSource, digests: Collection[str]) -> bool:
+    if found.state == known.state:
+        return True
+    with suppress(OSError, MeshinferError):
+        if found.program == OLLAMA and (model := read_ollama_manifest(Path(found.path))):
+            return any(blob_digest(blob) in digests for blob in model.blobs("model"))
+    return False
 
 
 def _store_of(known: FollowedSource) -> Path:

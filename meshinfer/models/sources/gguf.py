@@ -6,6 +6,7 @@ template beside a local file replaces the header's.
 
 from __future__ import annotations
 
+import codecs
 import filecmp
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -104,9 +105,16 @@ def _take_template(file: Path, staging: PartialModel, watch: ProgressObserver) -
     is_alone = not other_models(file.name, list(filter(is_model, names)))
     # Notepad adds `.txt`, and Windows and macOS ignore the case.
     texts = {path.name.casefold().removesuffix(".txt"): path for path in texts_beside(file)}
-    if template := texts.pop(own.casefold(), None) or (texts.pop(JINJA_FILE, None) if is_alone else None):
+    template = texts.pop(own.casefold(), None) or (texts.pop(JINJA_FILE, None) if is_alone else None)
+    if template and not template.read_bytes().removeprefix(codecs.BOM_UTF8).strip():
+        staging.notes.append(f"Not used: {template.name}, which is empty.")
+    elif template:
         take_file(template, JINJA_FILE, staging, watch)
         make_plain(staging.files / JINJA_FILE)
+        try:
+            engine_jobs.check_template(staging.files / JINJA_FILE, watch)
+        except BadInput as error:
+            raise BadInput(f"{template}: {error.what}", do="correct or remove the file") from error
         staging.notes[:] = [note for note in staging.notes if note not in staging.template_notes]
         staging.notes.append(f"The chat template is {template.name}, instead of the GGUF file's.")
     derived = {path.name: path for path in staging.files.iterdir() if path.name in _SETTINGS}

@@ -196,7 +196,8 @@ class FollowedModels:
 
         def read() -> tuple[Manifest, FollowedSource | None] | None:
             held = readable_manifest(self._store, model_id)
-            return (held, source_now(held.provenance.follows)) if held and held.provenance.follows else None
+            follows = held and held.provenance.follows
+            return (held, source_now(follows, held.digests)) if held and follows else None
 
         was_updating = model_id in self._updating
         found = None if was_updating else await trio.to_thread.run_sync(read, abandon_on_cancel=True)

@@ -494,6 +494,7 @@ def test_two_names_of_ollama_never_share_an_id(user: Path, store: ModelStore):
         ({"tiny-Q8_0.jinja": b"a", "chat_template.jinja": b"b", "other.gguf": GGUF}, "a", "Not used: chat_template"),
         ({"chat_template.jinja": b"a", "other.gguf": GGUF}, None, "save one as tiny-Q8_0.jinja"),
         ({"generation_config.json": b'{"top_k": 1}'}, None, "Not used: generation_config.json"),
+        ({"chat_template.jinja": b"\n"}, None, "which is empty"),
     ],
 )
 def test_a_template_beside_a_gguf_file_applies_or_is_named(
@@ -505,6 +506,15 @@ def test_a_template_beside_a_gguf_file_applies_or_is_named(
     assert note in get(store, tmp_path / "folder" / "tiny-Q8_0.gguf", MINE)
     stored = store.path(MINE) / "chat_template.jinja"
     assert (stored.read_text() if stored.exists() else None) == template
+
+
+def test_a_broken_template_is_refused_and_the_model_stays(tmp_path: Path, store: ModelStore) -> None:
+    write(tmp_path / "folder", {"tiny.gguf": GGUF + b"\1"})
+    get(store, tmp_path / "folder" / "tiny.gguf", MINE)
+    write(tmp_path / "folder", {"tiny.jinja": b"\n{% if %}"})
+    with pytest.raises(BadInput, match=r"tiny\.jinja: .*line 2"):
+        get(store, tmp_path / "folder" / "tiny.gguf", MINE)
+    assert weights_of(store, MINE) == b"\1"
 
 
 def test_ollamas_blob_brings_its_projector_but_no_settings(

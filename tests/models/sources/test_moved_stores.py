@@ -77,8 +77,10 @@ def test_an_unplugged_store_is_not_replaced_by_the_default_one(
     (user / "disk").rename(user / "unplugged")
     assert source_now(followed(store)) == followed(store)
     monkeypatch.delenv("OLLAMA_MODELS")
+    assert source_now(followed(store), {"other"}) == followed(store)
+    in_ollama(user, system=b"Ahoy")  # the same weights: it has moved here
     update(store)
-    assert weights_of(store, POCKET) == b"\2"
+    assert Path(followed(store).root).is_relative_to(user / ".ollama")
 
 
 def test_a_pulled_model_is_updated_from_the_new_store(
