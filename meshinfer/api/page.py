@@ -12,6 +12,7 @@ from __future__ import annotations
 import gzip
 import hashlib
 from dataclasses import dataclass
+from functools import cached_property
 from importlib import resources
 from importlib.resources.abc import Traversable
 
@@ -51,12 +52,16 @@ _HEADERS = {
 _IMMUTABLE = "public, max-age=31536000, immutable"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _File:
     content: bytes
     media_type: str
     tag: str
-    compressed: bytes
+
+    @cached_property
+    def compressed(self) -> bytes:
+        """On demand: the library for PDF files takes 60 ms, and few pages load it."""
+        return gzip.compress(self.content, 6)
 
 
 class PageApi(Endpoints):
@@ -130,4 +135,4 @@ def _read(directory: Traversable, prefix: str = "") -> list[tuple[str, _File]]:
 
 
 def _file(content: bytes, ending: str) -> _File:
-    return _File(content, _TYPES[ending], f'W/"{hashlib.sha256(content).hexdigest()[:32]}"', gzip.compress(content, 6))
+    return _File(content, _TYPES[ending], f'W/"{hashlib.sha256(content).hexdigest()[:32]}"')

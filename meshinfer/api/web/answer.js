@@ -4,7 +4,9 @@ import { ApiError, events, send } from "./api.js";
 import { liveState } from "./live.js";
 import { causeOf, currentRoute, finalRoute, rerouted } from "./route.js";
 
-/** What the comments of a stream mean (wire/requests.py, `Waiting`). */
+const PROGRESS = "meshinfer "; // begins the comments of a stream that are JSON
+
+/** What their phases mean (wire/requests.py, `Waiting`). */
 export const PHASES = {
   planning: "Choosing nodes",
   placing: "Reserving memory",
@@ -17,13 +19,14 @@ export const PHASES = {
 /**
  * Ask for an answer, and call `update` with each change of it:
  * `{content, reasoning, phase, done, isFailover, isAwaiting, interruption, pauses, stats, route, earlier, dropped, warnings}`. Returns the last one.
+ * `begun` is the message that it continues, if any.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
-export async function ask(body, signal, update) {
+export async function ask(body, signal, update, begun = {}) {
   const sent = performance.now();
   const seconds = () => (performance.now() - sent) / 1000;
-  let answer = { model: body.model, content: "", reasoning: "", phase: "", done: 0, pauses: [], stats: null };
+  let answer = { model: body.model, content: begun.content ?? "", reasoning: begun.reasoning ?? "", phase: "", done: 0, pauses: begun.pauses ?? [], stats: null };
   const change = (changes) => update((answer = { ...answer, ...changes }));
   let first = null;
   let last = null;
@@ -45,16 +48,15 @@ export async function ask(body, signal, update) {
   let complete = false;
   for await (const { comment, data } of events(response)) {
     if (comment !== undefined) {
-      if (comment.startsWith("waiting for ")) change({ phase: comment.replace("w", "W"), isAwaiting: true });
-      const [, interruption] = comment.match(/^interruption \w+: (.*)/) ?? [];
+      if (!comment.startsWith(PROGRESS)) continue;
+      const { phase, done, waits_for: awaited, interruption } = JSON.parse(comment.slice(PROGRESS.length));
       if (interruption) change({ interruption });
-      const [, phase, done] = comment.match(/^(\w+) (\d+)%$/) ?? [];
       if (!PHASES[phase]) continue;
       isPaused = first !== null;
       lost = causeOf(answer) ?? lost;
       // An answer also pauses while its KV cache grows, or while it waits for memory.
       const isFailover = first !== null && (answer.isFailover || phase === "repairing" || causeOf(answer) !== null);
-      change({ phase: PHASES[phase], done: Number(done) / 100, isFailover, isAwaiting: false });
+      change({ phase: awaited ? `Waiting for ${awaited}` : PHASES[phase], done, isFailover, isAwaiting: Boolean(awaited) });
       continue;
     }
     if (data === "[DONE]") {
@@ -62,7 +64,7 @@ export async function ask(body, signal, update) {
       break;
     }
     const event = JSON.parse(data);
-    if (event.error) throw new ApiError(event.error.message, 200, event.error.code);
+    if (event.error) throw new ApiError(event.error.message, 200, event.error.code, event);
     if (event.dropped_messages) change({ dropped: event.dropped_messages });
     if (event.warnings) change({ warnings: [...(answer.warnings ?? []), ...event.warnings] });
     names = event.nodes ?? names;

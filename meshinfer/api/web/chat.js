@@ -1,8 +1,10 @@
 // The chat: a list of conversations, the messages, and the field for the next one.
 
+import { ChatList, exportChat } from "./chat_list.js";
 import { chatModels, ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
 import { Composer } from "./composer.js";
-import { all, contains, find, fresh, onChange, remove, save, title } from "./conversations.js";
+import { all, find, keepOptions, lacksSpace, newId, onChange, remove, save, title, update, usualOptions } from "./conversations.js";
+import { keepDraft, readDraft } from "./drafts.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -10,11 +12,11 @@ import { can, useLive } from "./live.js";
 import { Message } from "./message.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
-import { answer, stop, useRunning } from "./running.js";
+import { answer, goOn, stop, useRunning } from "./running.js";
+import { atVersion, withVersion } from "./versions.js";
 
 const NEAR_END_PIXELS = 80;
-const MANY = 8; // conversations, from which on a person wants to search
-const STORAGE_FULL = { message: "This browser's storage is full, so this chat ends with the page." };
+const STORAGE_FULL = { message: "This browser's storage is full, so the latest messages of this chat end with the page." };
 const GET_VISION = { label: "Get a model that does", href: "#/models" };
 const IDEAS = [
   "Explain how a laptop runs a language model, in three sentences.",
@@ -29,67 +31,75 @@ export const chatWith = (model) => `#/chat/${WITH}${encodeURIComponent(model)}`;
 
 export function Chat({ id }) {
   const conversations = useConversations();
-  const stored = id ? find(id) : null;
-  const [draft, setDraft] = useState(() => fresh(new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? ""));
-  const conversation = stored ?? draft;
+  const isNew = !id || id.startsWith(WITH);
+  const stored = isNew ? null : find(id);
+  const [chosen, setChosen] = useState(() => ({ model: new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? "" }));
+  const conversation = { id: "", messages: [], ...(stored ? { options: {}, ...stored } : { options: usualOptions(), ...chosen }) };
+  const { messages, options } = conversation;
   const { models: held, instances, updatedAt } = useLive();
   const models = chatModels(held);
   const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || (held[conversation.model] ? "" : conversation.model);
-  const writing = useRunning(conversation.id);
-  const [isFull, setFull] = useState(false); // the browser's storage
-  const [edited, setEdited] = useState(null); // the index of a question that is written again
-  useEffect(() => setEdited(null), [conversation.id]);
+  const writing = useRunning(conversation);
+  const draft = isNew ? "new" : id; // what is typed stays if another tab deletes the chat
+  const [edited, setEdited] = useEdited(draft, conversation);
 
-  const change = (changes) => {
-    const next = { ...conversation, model, ...changes, updated: Date.now() };
-    if (!stored) setDraft(next);
-    if (next.messages.length > 0) setFull(!save(next));
-    return next;
+  const choose = (other) => (stored ? update(id, () => ({ model: other })) : setChosen({ ...chosen, model: other }));
+  const setOptions = (changes) => {
+    if (!stored) setChosen((before) => ({ ...before, options: { ...options, ...before.options, ...changes } }));
+    else keepOptions(update(id, (now) => ({ options: { ...now.options, ...changes } }))?.options ?? options);
   };
-  const reply = (messages, changes = {}) => {
-    const next = change({ messages, ...changes });
-    if (!stored) {
-      location.hash = `#/chat/${next.id}`;
-      setDraft(fresh(model));
-    }
-    answer(next);
-  };
-  const kept = edited === null ? conversation.messages : conversation.messages.slice(0, edited);
   const begin = (question) => {
+    const asked = [{ role: "user", ...question }];
+    const next =
+      update(conversation.id, (now) => ({ messages: withVersion(now.messages, edited ?? now.messages.length, asked) })) ??
+      save({ id: newId(), model, options, updated: Date.now(), messages: asked });
     setEdited(null);
-    reply([...kept, { role: "user", ...question }]);
+    if (next.id !== id) {
+      location.hash = `#/chat/${next.id}`;
+      keepOptions(options);
+      setChosen({ model });
+    }
+    answer({ id: next.id, model }, next.messages.length);
   };
-  const question = conversation.messages.findLastIndex((message) => message.role === "user");
-  const again = (changes) => reply(conversation.messages.slice(0, question + 1), changes);
-  const fix = fixOf(conversation.messages.at(-1), { models, options: conversation.options, again, edit: () => setEdited(question) });
+  const question = messages.findLastIndex((message) => message.role === "user");
+  const again = (other = model) => answer({ id, model: other }, question + 1);
+  const fix = fixOf(messages.at(-1), { models, options, again, setOptions, edit: () => setEdited(question) });
+  const show = (index, version) => {
+    setEdited(null);
+    update(id, (now) => ({ messages: atVersion(now.messages, index, version) }));
+  };
   const makeSpace = () => {
-    const others = conversations.filter((one) => one.id !== conversation.id);
+    const others = conversations.filter((one) => one.id !== id);
     const older = others.slice(Math.floor(others.length / 2));
     if (!confirm(`Delete the ${older.length} oldest of ${conversations.length} chats?`)) return;
     for (const one of older) remove(one.id);
-    change({});
+    update(id, () => ({}));
   };
+  const toExport = () => exportChat(conversation);
 
   const seeing = usualModel(Object.fromEntries(Object.entries(models).filter(([one]) => can(one, "vision"))), instances);
-  const toVision = seeing ? { label: `Use ${shortModel(seeing)}`, act: () => change({ model: seeing }) } : GET_VISION;
-  const messages = writing ? [...conversation.messages.slice(0, -1), writing] : kept;
+  const toVision = seeing ? { label: `Use ${shortModel(seeing)}`, act: () => choose(seeing) } : GET_VISION;
   const [listed, setListed] = useState(false); // on a phone, the list covers the messages
-  useEffect(() => setListed(false), [conversation.id]);
+  useEffect(() => setListed(false), [id]);
+  const actions = writing || edited !== null ? {} : { again: () => again(), goOn: () => goOn({ ...conversation, model }), show };
   return html`<div class="chat">
-    <${Conversations} list=${conversations} current=${conversation.id} open=${listed} onClose=${() => setListed(false)} />
+    <${ChatList} list=${conversations} current=${id} open=${listed} onClose=${() => setListed(false)} />
     <section class="talk" aria-label="Conversation">
       <header class="talk-head">
         <button class="only-narrow quiet" type="button" aria-expanded=${listed} aria-label="Earlier conversations" title="Earlier conversations" onClick=${() => setListed(!listed)}>
           <${Icon} name=${listed ? "close" : "menu"} />
         </button>
-        <${ModelChoice} model=${model} onChange=${(chosen) => change({ model: chosen })} disabled=${writing !== null} />
-        <${ChatOptions} options=${conversation.options} onChange=${(options) => change({ options })} />
+        <${ModelChoice} model=${model} onChange=${choose} disabled=${writing !== null} />
+        ${stored && html`<button class="quiet" type="button" aria-label="Export as Markdown" title="Export as Markdown" onClick=${toExport}><${Icon} name="download" /></button>`}
+        <${ChatOptions} options=${options} onChange=${setOptions} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
-      ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Print it", act: () => print() }} /></div>`}
-      <${Messages} messages=${messages} writing=${writing !== null} again=${() => again()} fix=${fix} begin=${model && begin} edit=${setEdited} />
-      ${edited !== null && html`<p class="hint">You are editing an earlier message. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
-      ${!can(model, "vision") && kept.some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
+      ${lacksSpace(conversation) && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Export it", act: toExport }} /></div>`}
+      ${!isNew && !stored && html`<div><p class="notice" role="status">This chat was deleted, or was private. Your next message begins a new one.</p></div>`}
+      <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} begin=${model && begin} edit=${setEdited} ...${actions} />
+      ${edited !== null && html`<p class="hint">You are editing a message. Its earlier version stays in the chat. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Cancel</button></p>`}
+      ${!can(model, "vision") && messages.slice(0, edited ?? undefined).some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
+      ${messages.length === 0 && options.system?.trim() && html`<p class="hint system" dir="auto">System prompt: ${options.system}</p>`}
       <${Composer}
         model=${model}
         toVision=${toVision}
@@ -97,28 +107,55 @@ export function Chat({ id }) {
         disabled=${!model && updatedAt > 0}
         busy=${writing !== null}
         onSend=${begin}
-        onStop=${() => stop(conversation.id)}
-        key=${`${conversation.id} ${edited}`}
-        draft=${stored ? conversation.id : "new"}
-        isPrivate=${conversation.options.isPrivate}
-        initial=${edited === null ? null : conversation.messages[edited]}
+        onStop=${() => stop(id)}
+        onCancel=${() => setEdited(null)}
+        onEditLast=${question >= 0 && !writing && edited === null ? () => setEdited(question) : null}
+        key=${`${draft} ${edited}`}
+        draft=${edited === null ? draft : `${draft} edit`}
+        isPrivate=${options.isPrivate}
+        initial=${edited === null ? null : messages[edited]}
       />
     </section>
   </div>`;
 }
 
+/**
+ * The index of the question that is written again, or null. It outlasts a reload.
+ * If another tab replaces that question, the edit ends, and its text becomes the draft of a new message.
+ */
+function useEdited(draft, { messages, options }) {
+  const [, redraw] = useState(0);
+  const marks = useRef({}).current; // by draft: `{index, content}`, with the question's earlier text
+  const mark = (marks[draft] ??= readDraft(`${draft} edited`));
+  const setEdited = (index) => {
+    marks[draft] = index === null ? {} : { index, content: `> ${messages[index].content}` };
+    keepDraft(`${draft} edited`, options.isPrivate ? {} : marks[draft]);
+    keepDraft(`${draft} edit`);
+    redraw((count) => count + 1);
+  };
+  if (mark.content && (messages[mark.index]?.role !== "user" || `> ${messages[mark.index].content}` !== mark.content)) {
+    if (!readDraft(draft).content) keepDraft(draft, readDraft(`${draft} edit`));
+    setEdited(null);
+  }
+  return [marks[draft].index ?? null, setEdited];
+}
+
 /** What the chat itself can do about the error of an answer; undefined if nothing. */
-function fixOf({ error, code, param, model } = {}, { models, options, again, edit }) {
+function fixOf({ error, code, param, fields, model } = {}, { models, options, again, setOptions, edit }) {
   if (!error) return undefined;
   const [other] = Object.values(models)
     .filter((one) => one.model_id !== model && (code !== "no_room" || one.file_bytes < models[model]?.file_bytes))
     .sort((one, next) => next.file_bytes - one.file_bytes);
   if (["temperature", "max_tokens"].includes(param) && (options.temperature || options.maxTokens)) {
-    return { label: "Reset the options", act: () => again({ options: { system: options.system, isPrivate: options.isPrivate } }) };
+    const reset = () => {
+      setOptions({ temperature: "", maxTokens: "" });
+      again();
+    };
+    return { label: "Reset the options", act: reset };
   }
   if (code === "context_length_exceeded") return { label: "Shorten the message", act: edit };
-  if (["no_room", "no_chat_template"].includes(code) && other) {
-    return { label: `Ask ${shortModel(other.model_id)}`, act: () => again({ model: other.model_id }) };
+  if (["no_room", "no_chat_template"].includes(code) && fields?.reason !== "node_away" && other) {
+    return { label: `Ask ${shortModel(other.model_id)}`, act: () => again(other.model_id) };
   }
   return code === "corrupt_model" || (code === "model_not_found" && !models[model]) ? getAgain(model) : undefined;
 }
@@ -129,62 +166,36 @@ function useConversations() {
   return list;
 }
 
-function Conversations({ list, current, open, onClose }) {
-  const [words, setWords] = useState("");
-  const found = words.trim() ? list.filter((one) => contains(one, words)) : list;
-  const forget = (conversation) => {
-    if (!confirm(`Delete "${title(conversation)}"?`)) return;
-    stop(conversation.id);
-    remove(conversation.id);
-    if (conversation.id === current) location.hash = "#/chat";
-  };
-  return html`<nav class="conversations ${open ? "open" : ""}" aria-label="Conversations">
-    <a class="button new" href="#/chat" onClick=${onClose}><${Icon} name="plus" />New chat</a>
-    ${
-      list.length > MANY &&
-      html`<input type="search" aria-label="Search conversations" placeholder="Search" value=${words}
-        onInput=${(event) => setWords(event.target.value)} />`
-    }
-    ${found.length === 0 && words && html`<p class="empty">No conversation matches.</p>`}
-    <ul>
-      ${found.map(
-        (one) => html`<li key=${one.id}>
-          <a href=${`#/chat/${one.id}`} dir="auto" title=${title(one)} aria-current=${one.id === current ? "page" : null} onClick=${onClose}>${title(one)}</a>
-          <button class="quiet" type="button" aria-label=${`Delete ${title(one)}`} onClick=${() => forget(one)}>
-            <${Icon} name="trash" />
-          </button>
-        </li>`,
-      )}
-    </ul>
-    <p class="hint">Chats are stored in this browser, and their <a href="#/mesh">prefix cache</a> on the laptops.</p>
-  </nav>`;
-}
-
-function Messages({ messages, writing, again, fix, begin, edit }) {
+function Messages({ title, messages, writing, edited, again, goOn, show, fix, begin, edit }) {
   const area = useRef(null);
   const follows = useRef(true);
   const [isAway, setAway] = useState(false);
-  const onScroll = () => {
-    const { scrollHeight, scrollTop, clientHeight } = area.current;
+  const onScroll = (event) => {
+    const { scrollHeight, scrollTop, clientHeight } = event.currentTarget;
     follows.current = scrollHeight - scrollTop - clientHeight < NEAR_END_PIXELS;
     setAway(!follows.current);
   };
   const toEnd = () => {
     area.current.scrollTop = area.current.scrollHeight;
   };
-  useLayoutEffect(toEnd, [messages.length]); // a new question
+  useLayoutEffect(() => {
+    if (writing) toEnd();
+  }, [writing?.key]);
   useLayoutEffect(() => {
     if (follows.current) toEnd();
   });
   const last = messages.at(-1);
   return html`<div class="messages" ref=${area} onScroll=${onScroll} onLoadCapture=${() => follows.current && toEnd()} tabindex="0" role="group" aria-label="Messages">
-    ${messages.length === 0 ? html`<${Welcome} begin=${begin} />` : html`<h1 class="hidden">${title({ messages })}</h1>`}
+    ${messages.length === 0 ? html`<${Welcome} begin=${begin} />` : html`<h1 class="hidden">${title}</h1>`}
     ${messages.map(
       (message, index) => html`<${Message}
         key=${index}
-        message=${message}
-        writing=${writing && message === last}
-        again=${!writing && message === last && message.role === "assistant" ? again : null}
+        message=${message === last && writing ? { ...message, ...writing } : message}
+        writing=${writing !== null && message === last}
+        isReplaced=${edited !== null && index >= edited}
+        again=${message === last && message.role === "assistant" ? again : null}
+        goOn=${message === last ? goOn : null}
+        show=${show && ((version) => ((follows.current = false), show(index, version)))}
         fix=${message === last ? fix : undefined}
         edit=${!writing && message.role === "user" ? () => edit(index) : null}
       />`,

@@ -41,9 +41,13 @@ export function ModelChoice({ model, onChange, disabled }) {
   </label>`;
 }
 
+/** `onChange` gets the options that have changed. */
 export function ChatOptions({ options, onChange }) {
   // Stored as text after each key: every live update renders the fields again from `options`.
-  const set = (name) => (event) => onChange({ ...options, [name]: event.target.value });
+  const set = (name) => (event) => onChange({ [name]: event.target.value });
+  const clamp = (name) => ({ target: { validity, min, max } }) => {
+    if (validity.rangeUnderflow || validity.rangeOverflow) onChange({ [name]: validity.rangeOverflow ? max : min });
+  };
   const box = useRef(null);
   useEffect(() => {
     const close = (event) => {
@@ -66,16 +70,17 @@ export function ChatOptions({ options, onChange }) {
       </label>
       <label>Temperature (0 is deterministic)
         <input type="number" min="0" max="2" step="0.1" placeholder="model default" value=${options.temperature ?? ""}
-          onInput=${set("temperature")} />
+          onInput=${set("temperature")} onBlur=${clamp("temperature")} />
       </label>
       <label>Max output tokens
         <input type="number" min="1" step="1" placeholder="up to the context limit" value=${options.maxTokens ?? ""}
-          onInput=${set("maxTokens")} />
+          onInput=${set("maxTokens")} onBlur=${clamp("maxTokens")} />
       </label>
       <label class="choice">
-        <input type="checkbox" checked=${options.isPrivate ?? false} onChange=${(event) => onChange({ ...options, isPrivate: event.target.checked })} />
+        <input type="checkbox" checked=${options.isPrivate ?? false} onChange=${(event) => onChange({ isPrivate: event.target.checked })} />
         Private: not stored in this browser or on any laptop's disk
       </label>
+      <p class="hint">New chats begin with the options that you used last, except those of private chats.</p>
     </div>
   </details>`;
 }

@@ -16,11 +16,12 @@ const LONG_CHARACTERS = 8000; // a longer pasted text becomes a file: in the fie
 const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
 
 /**
- * `draft`: the name under which the text is kept until it is sent, unless `isPrivate`. `initial`: the question that is written again. `early`: the
+ * `draft`: the name under which the text is kept until it is sent, unless `isPrivate`. `initial`: the question that is written again, until
+ * `onCancel`. `onEditLast`: the up arrow in an empty field. `early`: the
  * models are not known yet. What is sent before that follows as soon as they are. `toVision`: the fix if `model` takes no images.
  */
-export function Composer({ model, toVision, draft, isPrivate, initial, early, disabled, busy, onSend, onStop }) {
-  const [first] = useState(() => initial ?? readDraft(draft));
+export function Composer({ model, toVision, draft, isPrivate, initial, early, disabled, busy, onSend, onStop, onCancel, onEditLast }) {
+  const [first] = useState(() => (readDraft(draft).content === undefined && initial) || readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   const [files, setFiles] = useState(first.files ?? []);
   const [images, setImages] = useState(first.images ?? []);
@@ -31,8 +32,8 @@ export function Composer({ model, toVision, draft, isPrivate, initial, early, di
   useEffect(() => {
     if (initial || HAS_KEYBOARD) field.current.focus(); // on a phone, the keyboard would hide the answers
   }, []);
-  useEffect(() => {
-    if (!initial) keepDraft(draft, isPrivate ? { content: "", files: [], images: [] } : { content: text, files, images });
+  useLayoutEffect(() => {
+    keepDraft(draft, isPrivate ? {} : { content: text, files, images });
   }, [text, files, images, isPrivate]);
   useLayoutEffect(() => {
     field.current.style.height = "auto";
@@ -59,7 +60,7 @@ export function Composer({ model, toVision, draft, isPrivate, initial, early, di
   const isOver = useDrop(add);
   const hasAdded = files.length > 0 || images.length > 0;
   const takesImages = can(model, "vision");
-  const kinds = takesImages ? "images or text files" : "text files";
+  const kinds = takesImages ? "images, text files or PDFs" : "text files or PDFs";
   const isRefused = images.length > 0 && !takesImages;
   const waits = early || reading > 0;
   const [isSent, setSent] = useState(false); // too early
@@ -68,6 +69,7 @@ export function Composer({ model, toVision, draft, isPrivate, initial, early, di
     const content = field.current.value.trim(); // `text` lags behind the field until the next rendering
     if (busy || disabled || isRefused || !(content || hasAdded || reading > 0)) return;
     if (waits) return setSent(true);
+    keepDraft(draft); // this field may be gone before it is drawn again
     onSend({ content, ...(files.length > 0 && { files }), ...(images.length > 0 && { images: images.map(reference) }) });
     setImages([]);
     setText("");
@@ -88,7 +90,8 @@ export function Composer({ model, toVision, draft, isPrivate, initial, early, di
     const isWord = event.isComposing || event.keyCode === 229;
     // Keyboards on a screen have no Shift+Enter: there, Enter begins a line, and the button sends.
     if (event.key === "Enter" && !event.shiftKey && !isWord && HAS_KEYBOARD) submit(event);
-    if (event.key === "Escape" && busy) onStop();
+    if (event.key === "Escape" && !isWord) (initial ? onCancel : busy ? onStop : null)?.();
+    if (event.key === "ArrowUp" && !field.current.value && !hasAdded && !isWord) onEditLast?.();
   };
   const onPaste = (event) => {
     const copied = [...event.clipboardData.files];
@@ -113,7 +116,7 @@ export function Composer({ model, toVision, draft, isPrivate, initial, early, di
       rows="1"
       dir="auto"
       aria-label="Message"
-      placeholder=${disabled ? "Download a model first" : isOver ? `Drop ${kinds} here` : "Write a message"}
+      placeholder=${disabled ? "Download a model first" : reading > 0 ? "Reading the file …" : isOver ? `Drop ${kinds} here` : "Write a message"}
       value=${text}
       onInput=${(event) => setText(event.target.value)}
       onKeyDown=${onKeyDown}

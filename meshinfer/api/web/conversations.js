@@ -1,58 +1,80 @@
 // The conversations of this browser, in its local storage: one entry each. A private one is only in the page's memory.
+//
+// Other tabs change them too. So each change goes through `update`, which applies it to the stored state.
 
+import { forgetDrafts } from "./drafts.js";
 import { deleteImage, storeImage } from "./images.js";
+import { everyMessage } from "./versions.js";
 
 const PREFIX = "meshinfer.conversation.";
+const OPTIONS = "meshinfer.options";
 const listeners = new Set();
 const unsaved = new Map(); // private ones, and those for which the storage has no space: they last until the page is closed
 const parsed = new Map(); // key → {text, conversation}: the list is drawn often, and most conversations do not change
+const removed = new Set(); // keys: another tab may store one again before it learns of that
 
 /** All conversations, newest first. An entry that cannot be read is skipped. */
 export function all() {
-  const found = [];
-  for (let index = 0; index < localStorage.length; index += 1) {
-    const key = localStorage.key(index);
-    const conversation = key.startsWith(PREFIX) ? read(key) : null;
-    if (conversation) found.push(conversation);
-  }
-  found.push(...unsaved.values());
-  return found.sort((one, other) => other.updated - one.updated);
+  const stored = Object.keys(localStorage).filter((key) => key.startsWith(PREFIX));
+  const ids = new Set([...stored.map((key) => key.slice(PREFIX.length)), ...unsaved.keys()]);
+  return [...ids].map(find).filter(Boolean).sort((one, other) => other.updated - one.updated);
 }
 
 export function find(id) {
   return unsaved.get(id) ?? read(PREFIX + id);
 }
 
-export function fresh(model) {
-  return {
-    id: crypto.getRandomValues(new Uint32Array(2)).join("-"),
-    model,
-    updated: Date.now(),
-    messages: [],
-    options: {},
-  };
+export const newId = () => crypto.getRandomValues(new Uint32Array(2)).join("-");
+
+/** The options of the latest chat that was not private. */
+export function usualOptions() {
+  try {
+    return JSON.parse(localStorage.getItem(OPTIONS)) ?? {};
+  } catch {
+    return {};
+  }
 }
 
-/** Store a conversation. False if the browser's storage is full or not allowed: then it ends with the page. */
+export function keepOptions({ isPrivate, ...options }) {
+  try {
+    if (!isPrivate) localStorage.setItem(OPTIONS, JSON.stringify(options));
+  } catch {
+    // the storage is full
+  }
+}
+
+/** Store the fields that `change` returns for a conversation. Returns the result; null if it has been deleted. */
+export function update(id, change) {
+  const before = find(id);
+  return before && save({ ...before, ...change(before) });
+}
+
+/** If the browser's storage is full, it keeps the earlier state, and the page this one. */
 export function save(conversation) {
-  const isPrivate = conversation.options?.isPrivate ?? false;
-  const before = imagesOf(read(PREFIX + conversation.id));
-  const isStored = !isPrivate && write(conversation);
-  const used = imagesOf(conversation);
-  for (const [id, image] of before) if (!isStored || !used.has(id)) deleteImage(image, used.has(id));
-  for (const [id, image] of used) if (isStored && !before.has(id)) storeImage(image);
-  if (isStored) {
+  const key = PREFIX + conversation.id;
+  const [before, used] = [imagesOf(read(key)), imagesOf(conversation)];
+  if (conversation.options?.isPrivate) {
+    for (const [id, image] of before) deleteImage(image, used.has(id));
+    localStorage.removeItem(key);
+    unsaved.set(conversation.id, conversation);
+  } else if (write(conversation)) {
+    for (const [id, image] of before) if (!used.has(id)) deleteImage(image);
+    for (const [id, image] of used) if (!before.has(id)) storeImage(image);
     unsaved.delete(conversation.id);
   } else {
-    localStorage.removeItem(PREFIX + conversation.id);
     unsaved.set(conversation.id, conversation);
   }
   tell();
-  return isStored || isPrivate;
+  return conversation;
+}
+
+/** Whether the browser's storage had no space for its latest state. */
+export function lacksSpace({ id, options }) {
+  return unsaved.has(id) && !options?.isPrivate;
 }
 
 function imagesOf(conversation) {
-  return new Map(conversation?.messages.flatMap((message) => message.images ?? []).map((image) => [image.id, image]));
+  return new Map(everyMessage(conversation?.messages ?? []).flatMap((message) => message.images ?? []).map((image) => [image.id, image]));
 }
 
 function write(conversation) {
@@ -67,22 +89,24 @@ function write(conversation) {
 export function remove(id) {
   for (const image of imagesOf(find(id)).values()) deleteImage(image);
   localStorage.removeItem(PREFIX + id);
+  removed.add(PREFIX + id);
   unsaved.delete(id);
   parsed.delete(PREFIX + id);
+  forgetDrafts(id);
   tell();
 }
 
-/** Whether one of its messages contains these words. */
+/** Whether its title or one of its messages contains these words. */
 export function contains(conversation, words) {
   const wanted = words.trim().toLowerCase();
   const texts = ({ content, files = [], images = [] }) => [content, ...images.map((image) => image.name), ...files.flatMap((file) => [file.name, file.text])];
-  return conversation.messages.flatMap(texts).some((text) => text.toLowerCase().includes(wanted));
+  return [title(conversation), ...everyMessage(conversation.messages).flatMap(texts)].some((text) => text.toLowerCase().includes(wanted));
 }
 
-/** The first words of the conversation. */
+/** The name that it was given, or its first words. */
 export function title(conversation) {
   const first = conversation.messages.find((message) => message.role === "user");
-  return first?.content.trim().slice(0, 80) || first?.files?.[0].name || first?.images?.[0].name || "New conversation";
+  return conversation.title || first?.content.trim().slice(0, 80) || first?.files?.[0].name || first?.images?.[0].name || "New conversation";
 }
 
 export function onChange(listener) {
@@ -95,7 +119,8 @@ function tell() {
 }
 
 addEventListener("storage", (event) => {
-  if (event.key === null || event.key.startsWith(PREFIX)) tell(); // another tab
+  if (removed.has(event.key)) localStorage.removeItem(event.key);
+  else if (event.key === null || event.key.startsWith(PREFIX)) tell(); // another tab
 });
 
 function read(key) {

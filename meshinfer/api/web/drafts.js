@@ -10,12 +10,18 @@ export function readDraft(id) {
   }
 }
 
-export function keepDraft(id, draft) {
+/** Without `draft`, the stored one is removed. */
+export function keepDraft(id, draft = {}) {
   try {
-    if (draft.content || draft.files.length > 0 || draft.images.length > 0) sessionStorage.setItem(PREFIX + id, JSON.stringify(draft));
+    if (draft.content || draft.files?.length > 0 || draft.images?.length > 0) sessionStorage.setItem(PREFIX + id, JSON.stringify(draft));
     else sessionStorage.removeItem(PREFIX + id);
   } catch {
-    if (draft.images.length > 0) keepDraft(id, { ...draft, images: [] }); // there is no space for them
+    if (draft.images?.length > 0) keepDraft(id, { ...draft, images: [] }); // there is no space for them
     else sessionStorage.removeItem(PREFIX + id);
   }
+}
+
+/** Remove all drafts of a conversation, also those of its edited messages. */
+export function forgetDrafts(id) {
+  for (const key of Object.keys(sessionStorage)) if (key.split(" ")[0] === PREFIX + id) sessionStorage.removeItem(key);
 }

@@ -1,19 +1,27 @@
-// Text files that a person adds to a question.
+// Text files that a person adds to a question, and the text of PDF files.
 
 const MOST_BYTES = 2_000_000; // the browser's storage for conversations has 5 MB
+const MOST_PDF_BYTES = 200_000_000; // most of a PDF file is fonts and images
 
 /** `{name, text}` of a dropped, pasted or chosen file. Raises an Error that says why it cannot be read. */
 export async function readFile(file) {
-  if (file.size > MOST_BYTES) throw new Error(`${file.name} has ${Math.ceil(file.size / 1e6)} MB, and the limit is 2 MB.`);
-  let content;
-  try {
-    content = new Uint8Array(await file.arrayBuffer());
-  } catch {
-    throw new Error(`${file.name} is a folder or cannot be read.`);
-  }
-  const text = decode(content, file.name);
-  if (text === null || text.startsWith("%PDF-")) throw new Error(`${file.name} is not a text file or an image.`);
+  const bytesOf = (blob) =>
+    blob.arrayBuffer().then(
+      (buffer) => new Uint8Array(buffer),
+      () => Promise.reject(new Error(`${file.name} is a folder or cannot be read.`)),
+    );
+  const head = String.fromCharCode(...(await bytesOf(file.slice(0, 1024))));
+  const isPdf = head.startsWith("%PDF-") || (/\.pdf$/i.test(file.name) && head.includes("%PDF-"));
+  requireAtMost(file.name, file.size, isPdf ? MOST_PDF_BYTES : MOST_BYTES);
+  const content = await bytesOf(file);
+  const text = isPdf ? await (await import("./pdf.js")).textOfPdf(content, file.name) : decode(content, file.name);
+  if (text === null) throw new Error(`${file.name} is not a text file, a PDF file or an image.`);
+  if (isPdf) requireAtMost(`The text of ${file.name}`, sizeOf({ text }), MOST_BYTES);
   return { name: file.name, text };
+}
+
+function requireAtMost(what, size, most) {
+  if (size > most) throw new Error(`${what} has ${Math.ceil(size / 1e6)} MB, and the limit is ${most / 1e6} MB.`);
 }
 
 /** UTF-8, UTF-16 with its mark, or the Western encoding of older programs. null: it is no text. */

@@ -1,41 +1,54 @@
-// Formulas in answers, in the four notations that models use: \( … \), \[ … \], $ … $ and $$ … $$.
+// Formulas in answers, in the notations that models use: \( … \), \[ … \], $ … $, $$ … $$ and \begin{equation}.
 // They become MathML, which browsers draw and screen readers read. The library is loaded with the first formula.
 
 import { html, useEffect, useLayoutEffect, useRef } from "./html.js";
 
-const BLOCK = /^ {0,3}(?:\$\$([\s\S]+?)\$\$|\\\[([\s\S]+?)\\\])[ \t]*(?:\n|$)/;
-const INLINE = /^(?:\$\$([^$]+?)\$\$|\\\[([\s\S]+?)\\\]|\\\(([\s\S]+?)\\\))/;
+const ENVIRONMENT = String.raw`(\\begin\{((?:equation|align|alignat|aligned|gather|multline|split|cases|array|[pbBvV]?matrix)\*?)\}[\s\S]+?\\end\{\2\})`;
+const DISPLAY = new RegExp(String.raw`^(?:${ENVIRONMENT}|\$\$([\s\S]+?)\$\$|\\\[([\s\S]+?)\\\])`);
+const OPENING = /^(?:\$\$|\\\[|\\begin\{)/;
+const PARENTHESES = /^\\\(([\s\S]+?)\\\)/;
 // "$5 and $6" are prices: the text between the signs neither begins nor ends with a space, and no word follows.
 const DOLLARS = /^\$((?:\\.|[^\s$\\])(?:(?:\\.|[^$\\\n])*?(?:\\.|[^\s$\\]))?)\$(?!\w)/;
+const SPACED_DOLLARS = /^\$ +([^$\n]*?[^\s$]) +\$(?!\w)/;
+const LOOKS_LIKE_MATHS = /[\\^_=+*/<>]|^\s*[a-z](\([^)]*\))?\s*$|^\s[\s\S]*\s$/i; // \[1\] is an escaped bracket
+const MOST_LINES = 100;
 
-const token = (found, display) => {
-  const [raw, ...texts] = found;
-  return { type: "formula", raw, text: texts.find(Boolean).trim(), display };
-};
+/** `[source, formula]` if a displayed formula begins `text`. */
+function displayed(text) {
+  const [source, environment, , dollars, brackets] = text.match(DISPLAY) ?? [];
+  return source && (brackets === undefined || LOOKS_LIKE_MATHS.test(brackets)) ? [source, environment ?? dollars ?? brackets] : null;
+}
 
-/** Extensions of `marked`. */
-export const formulas = [
-  {
-    name: "formula",
-    level: "block",
-    start: (text) => text.match(/\n {0,3}(?:\$\$|\\\[)/)?.index,
-    tokenizer(text) {
-      const found = text.match(BLOCK);
-      return found ? token(found, true) : undefined;
-    },
-  },
-  {
-    name: "inline-formula",
-    level: "inline",
-    start: (text) => text.match(/\$|\\[([]/)?.index,
-    tokenizer(text) {
-      const found = text.match(INLINE);
-      if (found) return token(found, !found[0].startsWith("\\("));
-      const short = text.match(DOLLARS);
-      return short ? token(short, false) : undefined;
-    },
-  },
-];
+function block(state, start, end, silent) {
+  const line = (number) => state.src.slice(state.bMarks[number] + state.tShift[number], state.eMarks[number]);
+  if (state.sCount[start] - state.blkIndent >= 4 || !OPENING.test(line(start))) return false;
+  const lines = Array.from({ length: Math.min(end - start, MOST_LINES) }, (_, index) => line(start + index));
+  const [source, formula] = displayed(lines.join("\n")) ?? [];
+  const count = source?.split("\n").length;
+  if (!source || lines.slice(0, count).join("\n").trimEnd() !== source) return false;
+  if (silent) return true;
+  state.line = start + count;
+  Object.assign(state.push("formula", "", 0), { content: formula.trim(), meta: { display: true }, map: [start, state.line] });
+  return true;
+}
+
+function inline(state, silent) {
+  if (!"$\\".includes(state.src[state.pos])) return false;
+  const text = state.src.slice(state.pos, state.posMax);
+  const spaced = /\d ?$/.test(state.src.slice(Math.max(0, state.pos - 2), state.pos)) ? null : text.match(SPACED_DOLLARS); // not "5 $ + 6 $"
+  const large = displayed(text);
+  const [source, formula] = large ?? text.match(PARENTHESES) ?? text.match(DOLLARS) ?? (spaced && LOOKS_LIKE_MATHS.test(spaced[1]) ? spaced : []);
+  if (!source) return false;
+  if (!silent) Object.assign(state.push("formula", "", 0), { content: formula.trim(), meta: { display: large !== null } });
+  state.pos += source.length;
+  return true;
+}
+
+/** A plugin of markdown-it. */
+export function formulas(parser) {
+  parser.block.ruler.before("table", "formula", block, { alt: ["paragraph", "reference", "blockquote", "list"] });
+  parser.inline.ruler.before("escape", "formula", inline);
+}
 
 export function Formula({ text, display }) {
   const place = useRef(null);

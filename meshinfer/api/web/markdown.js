@@ -1,110 +1,135 @@
-// Markdown as elements. `marked` only splits the text into tokens; each token becomes an element with text inside, so
+// Markdown as elements. markdown-it only splits the text into tokens; each token becomes an element with text inside, so
 // that markup in a model's answer stays text. Images are shown as links: loading them would tell others about the answer.
 
 import { Code } from "./code.js";
 import { Formula, formulas } from "./formulas.js";
 import { html, useMemo } from "./html.js";
-import { Marked } from "./vendor/marked.js";
+import footnotes from "./vendor/markdown-it-footnote.js";
+import markdownIt from "./vendor/markdown-it.js";
 
 const SAFE_LINK = /^(https?:|mailto:)/i;
-const marked = new Marked({ gfm: true, breaks: true, extensions: formulas });
+const ADDRESS = /^[\w-]+(\.[\w-]+)+(\/(([^\s<()]|\([^\s<()]*\))*([\w/]|\([^\s<()]*\)))?)?/; // with balanced parentheses, without a full stop
+const LINE_BREAK = /^<br\s*\/?>$/i;
+const TASK = /^\[([ xX])\] /;
+const PLAIN = new Set(["strong", "em", "thead", "tbody", "tr"]);
+
+// Footnotes stay where the model wrote them, also unused ones. `^[a-z]` is a regular expression, not a footnote.
+const parser = markdownIt({ html: true, linkify: true }).use(footnotes).use(formulas).disable(["footnote_inline", "footnote_tail", "strip_references"]);
+parser.validateLink = () => true; // SAFE_LINK decides
+parser.linkify.set({ fuzzyLink: false }).add("www.", {
+  validate: (text, at) => text.slice(at).match(ADDRESS)?.[0].length ?? 0,
+  normalize: (found) => (found.url = `http://${found.url}`),
+});
+// Unlike in CommonMark, 2*3*4 is a product.
+parser.inline.ruler.before("emphasis", "product", (state, silent) => {
+  const [stars] = /\d/.test(state.src[state.pos - 1] ?? "") ? (state.src.slice(state.pos, state.pos + 3).match(/^\*\*?(?=\d)/) ?? []) : [];
+  if (!stars) return false;
+  if (!silent) state.pending += stars;
+  state.pos += stars.length;
+  return true;
+});
 
 /** While an answer is written, everything is drawn again many times a second, but only its last block changes. */
 export function Markdown({ text }) {
   return useMemo(() => {
-    const tokens = marked.lexer(text);
-    const links = Object.keys(tokens.links).length; // the address of a link may follow at the end
-    return html`<div class="markdown">${tokens.map((token) => html`<${Block} token=${token} links=${links} />`)}</div>`;
+    const [lines, found] = [text.split(/\r\n?|\n/), {}];
+    const blocks = tree(parser.parse(text, found));
+    const defined = JSON.stringify([found.references, Object.keys(found.footnotes?.refs ?? {})]); // these may follow at the end
+    const source = ({ map }) => (map ? lines.slice(...map).join("\n") : text);
+    for (const { token } of blocks) if (token.type === "reference_definition" && isCitation(token.meta.label, text)) token.content = source(token);
+    return html`<div class="markdown">${blocks.map((node) => html`<${Block} node=${node} source=${source(node.token)} defined=${defined} />`)}</div>`;
   }, [text]);
 }
 
-function Block({ token, links }) {
-  return useMemo(() => block(token), [token.type, token.raw, links]);
+/** Whether `[label]: address` is meant to be read: it has a number, or no link uses it. */
+function isCitation(label, text) {
+  return /^\d+$/.test(label) || text.toUpperCase().split(`[${label}]`).length === 2;
 }
 
-function blocks(tokens) {
-  return tokens.map((token) => block(token));
+function Block({ node, source, defined }) {
+  return useMemo(() => element(node, false), [node.token.type, node.token.content, source, defined]);
 }
 
-function block(token) {
+/** `[{token, children}]` for a flat list in which tokens open and close. */
+function tree(tokens) {
+  const open = [[]];
+  for (const token of tokens) {
+    if (token.nesting < 0) open.pop();
+    else open.at(-1).push({ token, children: tree(token.children ?? []) });
+    if (token.nesting > 0) open.push(open.at(-1).at(-1).children);
+  }
+  return open[0];
+}
+
+function element({ token, children }, isInCell) {
+  const inner = () => children.map((child) => element(child, isInCell || /^t[dh]$/.test(token.tag)));
+  if (PLAIN.has(token.tag)) return html`<${token.tag}>${inner()}<//>`;
   switch (token.type) {
-    case "space":
-    case "def":
-      return null;
-    case "heading":
-      // The page itself has h1 and h2.
-      return html`<div role="heading" aria-level=${Math.min(6, token.depth + 2)} dir="auto" class="heading heading-${token.depth}">${inline(token.tokens)}</div>`;
-    case "paragraph":
-      return html`<p dir="auto">${inline(token.tokens)}</p>`;
-    case "code":
-      return html`<${Code} text=${token.text} language=${token.lang ?? ""} />`;
+    case "inline":
+      return inner();
+    case "paragraph_open":
+      return token.hidden ? inner() : html`<p dir="auto">${inner()}</p>`;
+    case "heading_open": // the page itself has h1 and h2
+      return html`<div role="heading" aria-level=${Math.min(6, Number(token.tag[1]) + 2)} dir="auto" class="heading heading-${token.tag[1]}">${inner()}</div>`;
+    case "fence":
+    case "code_block":
+      if (token.info.trim() === "math") return html`<${Formula} text=${token.content} display />`;
+      return html`<${Code} text=${token.content.replace(/\n$/, "")} language=${parser.utils.unescapeAll(token.info).trim()} />`;
     case "formula":
-      return html`<${Formula} text=${token.text} display />`;
-    case "blockquote":
-      return html`<blockquote dir="auto">${blocks(token.tokens)}</blockquote>`;
+      return html`<${Formula} text=${token.content} display=${token.meta.display} />`;
+    case "blockquote_open":
+      return html`<blockquote dir="auto">${inner()}</blockquote>`;
     case "hr":
       return html`<hr />`;
-    case "list":
-      return token.ordered
-        ? html`<ol dir="auto" start=${token.start || 1}>${token.items.map(item)}</ol>`
-        : html`<ul dir="auto">${token.items.map(item)}</ul>`;
-    case "table":
-      return html`<${Table} token=${token} />`;
-    case "text":
-      return token.tokens ? inline(token.tokens) : token.text;
-    case "checkbox":
-      return inlineToken(token);
-    default:
-      return html`<p class="raw">${token.raw}</p>`; // HTML among others
-  }
-}
-
-function item(token) {
-  return html`<li class=${token.task ? "task" : null}>${blocks(token.tokens)}</li>`;
-}
-
-function Table({ token }) {
-  const cell = (one) => inline(one.tokens);
-  const side = (one) => (one.align ? `to-${one.align}` : null);
-  return html`<div class="scroll" tabindex="0" role="region" aria-label="Table">
-    <table dir="auto">
-      <thead><tr>${token.header.map((one) => html`<th scope="col" class=${side(one)}>${cell(one)}</th>`)}</tr></thead>
-      <tbody>${token.rows.map((row) => html`<tr>${row.map((one) => html`<td class=${side(one)}>${cell(one)}</td>`)}</tr>`)}</tbody>
-    </table>
-  </div>`;
-}
-
-function inline(tokens = []) {
-  return tokens.map(inlineToken);
-}
-
-function inlineToken(token) {
-  switch (token.type) {
-    case "strong":
-      return html`<strong>${inline(token.tokens)}</strong>`;
-    case "em":
-      return html`<em>${inline(token.tokens)}</em>`;
-    case "del":
-      return html`<del>${inline(token.tokens)}</del>`;
-    case "formula":
-      return html`<${Formula} text=${token.text} display=${token.display} />`;
-    case "codespan":
-      return html`<code>${token.text}</code>`;
-    case "br":
-      return html`<br />`;
+    case "bullet_list_open":
+      return html`<ul dir="auto">${inner()}</ul>`;
+    case "ordered_list_open":
+      return html`<ol dir="auto" start=${token.attrGet("start") ?? 1}>${inner()}</ol>`;
+    case "list_item_open":
+      return html`<li class=${withCheckbox(children) ? "task" : null}>${inner()}</li>`;
     case "checkbox":
       return html`<input type="checkbox" disabled checked=${token.checked} /> `;
-    case "link":
-    case "image": {
-      const label = token.type === "image" ? `image: ${token.text || token.href}` : inline(token.tokens);
-      if (!SAFE_LINK.test(token.href)) return label;
-      return html`<a href=${token.href} target="_blank" rel="noopener noreferrer">${label}</a>`;
-    }
-    case "text":
-      return token.tokens ? inline(token.tokens) : token.text;
-    case "escape":
-      return token.text;
+    case "table_open":
+      return html`<div class="scroll" tabindex="0" role="region" aria-label="Table"><table dir="auto">${inner()}</table></div>`;
+    case "th_open":
+    case "td_open":
+      return html`<${token.tag} scope=${token.tag === "th" ? "col" : null} class=${token.attrGet("style")?.replace("text-align:", "to-")}>${inner()}<//>`;
+    case "s_open":
+      return html`<del>${inner()}</del>`;
+    case "code_inline":
+      return html`<code>${token.content}</code>`;
+    case "softbreak":
+    case "hardbreak":
+      return html`<br />`;
+    case "link_open":
+      return link(token.attrGet("href"), inner());
+    case "image":
+      return link(token.attrGet("src"), `image: ${token.content || token.attrGet("src")}`);
+    case "footnote_ref":
+      return html`<sup>[${token.meta.label}]</sup>`;
+    case "footnote_reference_open":
+      return html`<div class="footnote" role="doc-footnote"><span>[${token.meta.label}]</span><div>${inner()}</div></div>`;
+    case "reference_definition":
+      return token.content && html`<p class="footnote">${token.content}</p>`;
+    case "html_block":
+      return html`<p class="raw">${token.content.trimEnd()}</p>`;
+    case "html_inline": // a cell has no other way to break a line
+      return isInCell && LINE_BREAK.test(token.content) ? html`<br />` : token.content;
     default:
-      return token.raw;
+      return token.content;
   }
+}
+
+function link(address, label) {
+  return SAFE_LINK.test(address) ? html`<a href=${address} target="_blank" rel="noopener noreferrer">${label}</a>` : label;
+}
+
+/** If a list's item begins with `[ ]` or `[x]`, replace that by a checkbox. */
+function withCheckbox([paragraph]) {
+  const words = paragraph?.token.type === "paragraph_open" ? paragraph.children[0].children : [];
+  const [mark, state] = (words[0]?.token.type === "text" && words[0].token.content.match(TASK)) || [];
+  if (!mark) return false;
+  words[0].token.content = words[0].token.content.slice(mark.length);
+  words.unshift({ token: { type: "checkbox", checked: state !== " " }, children: [] });
+  return true;
 }

@@ -14,20 +14,26 @@ import { Thumbnails } from "./thumbnails.js";
 const LONG_CHARACTERS = 1200;
 const LONG_LINES = 16;
 
-/** `again`, `edit` and `fix` are given where they are possible. `fix` is that of the message's error, if the chat knows one. */
-export function Message({ message, writing, again, edit, fix }) {
+/**
+ * `again`, `goOn`, `edit`, `show` and `fix` are given where they are possible. `show` takes the number of a version. `fix` is that of
+ * the message's error, if the chat knows one. `isReplaced`: an edit is about to make it an earlier version.
+ */
+export function Message({ message, writing, isReplaced, again, goOn, edit, show, fix }) {
+  const look = `message ${message.role}${isReplaced ? " replaced" : ""}`;
   if (message.role === "user") {
-    return html`<article class="message user" aria-label="You">
+    return html`<article class=${look} aria-label="You">
       ${edit && html`<button class="quiet" type="button" aria-label="Edit this message" title="Edit this message" onClick=${edit}><${Icon} name="edit" /></button>`}
       <div class="said">
         <${Thumbnails} images=${message.images} />
         ${(message.files ?? []).map((file) => html`<${File} key=${file.name} file=${file} />`)}
         ${message.content && html`<${Question} text=${message.content} />`}
+        <${Versions} message=${message} show=${show} />
       </div>
     </article>`;
   }
-  const failure = message.error && !writing && { message: message.error, code: message.code };
-  return html`<article class="message assistant" aria-label=${`Response from ${shortModel(message.model)}`}>
+  const failure = message.error && !writing && { ...message.fields, message: message.error, code: message.code };
+  const isCut = message.stopped || message.unfinished || message.error || message.stats?.finish === "length";
+  return html`<article class=${look} aria-label=${`Response from ${shortModel(message.model)}`}>
     ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}.</p>`}
     ${message.lostImages?.length > 0 && html`<p class="event">This browser no longer has ${listed(message.lostImages)}, so the model did not get it.</p>`}
     ${(message.warnings ?? []).map((warning) => html`<p class="event">Warning: ${warning}</p>`)}
@@ -38,16 +44,27 @@ export function Message({ message, writing, again, edit, fix }) {
       (pause) =>
         html`<p class="event"><${Icon} name="mesh" />${loss(pause)} during this response. It resumed after ${seconds(pause.seconds)}.</p>`,
     )}
-    ${message.unfinished && !writing && html`<p class="event">This response is incomplete. The page was closed, or another tab is still generating it.</p>`}
+    ${message.unfinished && !writing && html`<p class="event">This response is incomplete, because the page was closed or reloaded.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
     ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${again ? fix : false} retry=${again} />`}
     <${Route} message=${message} />
     <footer>
+      <${Versions} message=${message} show=${show} />
       <${Figures} message=${message} />
       ${!writing && message.content && html`<${Copy} text=${message.content} />`}
+      ${goOn && isCut && message.content && html`<button class="quiet" type="button" onClick=${goOn}><${Icon} name="next" />Continue</button>`}
       ${again && !(failure && retries(failure, fix)) && html`<button class="quiet" type="button" onClick=${again}><${Icon} name="retry" />Try again</button>`}
     </footer>
   </article>`;
+}
+
+function Versions({ message: { others, version }, show }) {
+  if (!others?.length) return null;
+  const step = (label, icon, to) => html`<button type="button" class="quiet" aria-label=${label} title=${label}
+    disabled=${!show || to < 0 || to > others.length} onClick=${() => show(to)}><${Icon} name=${icon} /></button>`;
+  return html`<span class="versions" role="group" aria-label="Versions">
+    ${step("Previous version", "previous", version - 1)}${version + 1} / ${others.length + 1}${step("Next version", "next", version + 1)}
+  </span>`;
 }
 
 /** Long texts are folded: most were pasted, and the answer matters more. */

@@ -1,67 +1,117 @@
 // The answers that are being written now. They go on while another panel is shown.
+//
+// An answer is stored as it grows, in the message with its `key`, and with the time in `writtenAt`. So other tabs show it, and
+// can stop it. It ends if its message or its conversation is deleted.
 
 import { ask } from "./answer.js";
-import { find, save } from "./conversations.js";
+import { find, newId, onChange, update } from "./conversations.js";
 import { withFiles } from "./files.js";
 import { useEffect, useState } from "./html.js";
 import { urlOf } from "./images.js";
 import { can } from "./live.js";
+import { everyMessage, replaced, withVersion } from "./versions.js";
 
 const SAVE_MS = 1000;
 const DRAW_MS = 40; // a person sees no difference at more than 25 drawings a second
-const answers = new Map(); // conversation id → {controller, message}
+const SILENT_MS = 70_000; // browsers let a hidden tab's timers run once a minute
+const LEAVING_MS = 1000; // a reload breaks the stream shortly before it closes the page
+const answers = new Map(); // conversation id → {controller, message, keep}
 const listeners = new Set();
 let drawing = null;
 
-/** The message that is being written in this conversation, or null. Draws the component again when it grows. */
-export function useRunning(id) {
+/** The message that this or another tab is writing in a conversation, or null. Draws the component again when it grows. */
+export function useRunning({ id, messages }) {
   const [, redraw] = useState(0);
   useEffect(() => {
     const listener = () => redraw((count) => count + 1);
     listeners.add(listener);
     return () => listeners.delete(listener);
   }, []);
-  return answers.get(id)?.message ?? null;
+  const last = messages.at(-1);
+  const left = (last?.writtenAt ?? 0) + SILENT_MS - Date.now();
+  useEffect(() => {
+    const timer = left > 0 && setTimeout(tell, left); // that tab may crash
+    return () => clearTimeout(timer);
+  }, [last?.writtenAt]);
+  return answers.get(id)?.message ?? (left > 0 ? last : null);
 }
 
 export function stop(id) {
-  answers.get(id)?.controller.abort();
+  const ended = ({ writtenAt, unfinished, ...message }) => ({ ...message, stopped: true });
+  if (answers.has(id)) answers.get(id).controller.abort();
+  else update(id, ({ messages }) => ({ messages: messages.map((one) => (one.writtenAt ? ended(one) : one)) }));
 }
 
-/** Let the model answer the last message. The conversation is saved as the answer grows, so that a reload loses little. */
-export async function answer(conversation) {
-  const controller = new AbortController();
-  const running = { controller, message: { role: "assistant", content: "", reasoning: "", model: conversation.model } };
-  answers.set(conversation.id, running);
-  const before = conversation.messages;
+/** Let the model answer the first `count` messages of a conversation. What follows them becomes an earlier version. */
+export function answer({ id, model }, count) {
+  const message = { role: "assistant", content: "", reasoning: "", model, key: newId() };
+  return write(id, message, (messages) => withVersion(messages, count, [message]));
+}
+
+/** Let the model continue the last message. */
+export function goOn({ id, model, messages }) {
+  const { stopped, unfinished, error, code, param, fields, stats, others, version, ...kept } = messages.at(-1);
+  const message = { ...kept, model, key: newId() };
+  return write(id, message, (stored) => [...stored.slice(0, -1), { ...message, others, version }]);
+}
+
+async function write(id, begun, placed) {
+  if (answers.has(id)) return;
+  const conversation = update(id, ({ messages }) => ({ messages: placed(messages), model: begun.model, updated: Date.now() }));
+  if (!conversation) return;
   let savedAt = 0;
-  const keep = (message) => {
+  const keep = (state) => {
     savedAt = Date.now();
-    const { options } = find(conversation.id) ?? conversation; // it may have been made private meanwhile
-    save({ ...conversation, options, messages: [...before, message], updated: savedAt });
+    update(id, ({ messages }) => ({ messages: replaced(messages, { ...running.message, phase: "", ...state }) }));
   };
-  keep({ ...running.message, unfinished: true }); // it stays so if the page is closed
+  const keepGrowing = () => {
+    if (Date.now() - savedAt < SAVE_MS) return;
+    endUnwanted(); // or this would overwrite another tab's stop
+    if (!running.controller.signal.aborted) keep({ unfinished: true, writtenAt: Date.now() });
+  };
+  const running = { controller: new AbortController(), message: begun, keep };
+  answers.set(id, running);
+  const timer = setInterval(keepGrowing, 10 * SAVE_MS); // no token arrives during a load or a long prefill
+  keepGrowing();
   tell();
+  let end = {};
   try {
     const lostImages = [];
     const request = await body(conversation, lostImages);
     if (lostImages.length > 0) running.message = { ...running.message, lostImages };
-    await ask(request, controller.signal, (changes) => {
+    const grow = (changes) => {
       running.message = { ...running.message, ...changes };
-      if (Date.now() > savedAt + SAVE_MS) {
-        keep({ ...running.message, phase: "", unfinished: true });
-      }
+      keepGrowing();
       tell();
-    });
+    };
+    await ask(request, running.controller.signal, grow, begun);
   } catch (error) {
-    const reason = controller.signal.aborted ? { stopped: true } : { error: error.message, code: error.code, param: error.body?.error?.param };
-    running.message = { ...running.message, ...reason, phase: "" };
+    if (!error.status && !running.controller.signal.aborted) await new Promise((resolve) => setTimeout(resolve, LEAVING_MS));
+    end = running.controller.signal.aborted ? { stopped: true } : failureOf(error);
   }
-  answers.delete(conversation.id);
-  keep(running.message);
+  clearInterval(timer);
+  answers.delete(id);
+  keep(end);
   tell();
-  return running.message;
 }
+
+function failureOf(error) {
+  const fields = typeof error.body?.error === "object" ? error.body.error : undefined;
+  const text = error.status === undefined ? "The connection ended before the response was complete." : error.message;
+  return { error: text, code: error.code, param: fields?.param, fields };
+}
+
+function endUnwanted() {
+  for (const [id, { controller, message }] of answers) {
+    const stored = everyMessage(find(id)?.messages ?? []).find((one) => one.key === message.key);
+    if (!stored || stored.stopped) controller.abort();
+  }
+}
+
+onChange(endUnwanted);
+addEventListener("pagehide", () => {
+  for (const { keep } of answers.values()) keep({ unfinished: true });
+});
 
 /** Its images come before its text. A model without vision only learns that there were some. Adds the names of lost ones to `lost`. */
 async function contentOf(message, model, lost) {
@@ -73,7 +123,8 @@ async function contentOf(message, model, lost) {
   return [...urls.map(part), ...(text ? [{ type: "text", text }] : [])];
 }
 
-async function body({ model, messages, options }, lostImages) {
+/** The last message is the answer, which is empty unless it is continued. */
+async function body({ model, messages, options = {} }, lostImages) {
   const system = options.system?.trim() ? [{ role: "system", content: options.system }] : [];
   const said = messages
     .filter((message) => message.role === "user" || message.content)
@@ -82,6 +133,7 @@ async function body({ model, messages, options }, lostImages) {
   return {
     model,
     messages: [...system, ...(await Promise.all(said))],
+    ...(messages.at(-1).content && { continue_final_message: true }),
     ...(options.isPrivate && { prompt_cache_retention: "in_memory" }),
     ...Object.fromEntries(given.filter(([, value]) => Number.isFinite(value))),
   };

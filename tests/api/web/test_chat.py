@@ -149,7 +149,7 @@ def test_a_question_can_be_changed(start_node: Callable[..., Any], open_page: Ca
         _ask(page, "better question")
         expect(page.get_by_text("fine")).to_be_visible()
         expect(page.get_by_role("article")).to_have_count(2)
-        expect(page.get_by_role("article").first).to_have_text("better question")
+        expect(page.get_by_role("article").first.get_by_role("paragraph")).to_have_text("better question")
 
 
 def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -172,7 +172,7 @@ def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any],
         expect(page.get_by_text("there you are")).to_be_visible()
         expect(alert).to_have_count(0)
         page.get_by_label("Options").click()
-        page.get_by_label("Temperature").fill("-1")
+        page.get_by_label("Max output tokens").fill("1.5")
         page.keyboard.press("Escape")
         _ask(page, "again")
         alert.get_by_role("button", name="Reset the options").click()

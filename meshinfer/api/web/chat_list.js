@@ -1,0 +1,79 @@
+// The list of conversations, with search, renaming and deleting, and the export of one.
+
+import { contains, remove, title, update } from "./conversations.js";
+import { withFiles } from "./files.js";
+import { shortModel } from "./format.js";
+import { html, useLayoutEffect, useRef, useState } from "./html.js";
+import { Icon } from "./icons.js";
+
+const MANY = 8; // conversations, from which on a person wants to search
+
+export function ChatList({ list, current, open, onClose }) {
+  const [words, setWords] = useState("");
+  const [renamed, setRenamed] = useState(null);
+  const found = words.trim() ? list.filter((one) => contains(one, words)) : list;
+  const forget = (conversation) => {
+    if (!confirm(`Delete "${title(conversation)}"?`)) return;
+    if (conversation.id === current) location.hash = "#/chat";
+    remove(conversation.id);
+  };
+  const entry = (one) => html`
+    <a href=${`#/chat/${one.id}`} dir="auto" title=${title(one)} aria-current=${one.id === current ? "page" : null} onClick=${onClose}>${title(one)}</a>
+    <button class="quiet" type="button" aria-label=${`Rename ${title(one)}`} title="Rename" onClick=${() => setRenamed(one.id)}><${Icon} name="edit" /></button>
+    <button class="quiet" type="button" aria-label=${`Delete ${title(one)}`} title="Delete" onClick=${() => forget(one)}><${Icon} name="trash" /></button>`;
+  return html`<nav class="conversations ${open ? "open" : ""}" aria-label="Conversations">
+    <a class="button new" href="#/chat" onClick=${onClose}><${Icon} name="plus" />New chat</a>
+    ${
+      (list.length > MANY || words) &&
+      html`<input type="search" aria-label="Search conversations" placeholder="Search" value=${words}
+        onInput=${(event) => setWords(event.target.value)} />`
+    }
+    ${found.length === 0 && words && html`<p class="empty">No conversation matches.</p>`}
+    <ul>
+      ${found.map((one) => html`<li key=${one.id}>${one.id === renamed ? html`<${Rename} conversation=${one} onDone=${() => setRenamed(null)} />` : entry(one)}</li>`)}
+    </ul>
+    <p class="hint">Chats are stored in this browser, and their <a href="#/mesh">prefix cache</a> on the laptops.</p>
+  </nav>`;
+}
+
+/** An empty name brings back the first words. */
+function Rename({ conversation, onDone }) {
+  const [name, setName] = useState(() => title(conversation));
+  const field = useRef(null);
+  const isOver = useRef(false); // removing the field also blurs it
+  useLayoutEffect(() => {
+    field.current.focus();
+    field.current.select();
+  }, []);
+  const end = (keeps) => {
+    const typed = field.current?.value.trim();
+    if (keeps && !isOver.current && typed !== title(conversation)) update(conversation.id, () => ({ title: typed }));
+    isOver.current = true;
+    onDone();
+  };
+  const submit = (event) => {
+    event.preventDefault();
+    end(true);
+  };
+  return html`<form onSubmit=${submit}>
+    <input ref=${field} aria-label="Name of the chat" dir="auto" maxlength="200" value=${name} onInput=${(event) => setName(event.target.value)}
+      onBlur=${() => end(true)} onKeyDown=${(event) => event.key === "Escape" && end(false)} />
+  </form>`;
+}
+
+/** Download the version that is shown, as Markdown. Images are only named. */
+export function exportChat(conversation) {
+  const { messages, options } = conversation;
+  const part = (message) => [
+    `## ${message.role === "user" ? "You" : shortModel(message.model)}`,
+    ...(message.images ?? []).map((image) => `Image: ${image.name}`),
+    message.reasoning && message.reasoning.trim().replace(/^/gm, "> "),
+    withFiles(message),
+  ];
+  const name = title(conversation).replace(/\s+/g, " ");
+  const parts = [`# ${name}`, ...(options.system?.trim() ? ["## System prompt", options.system] : []), ...messages.flatMap(part)];
+  const href = URL.createObjectURL(new Blob([`${parts.filter(Boolean).join("\n\n")}\n`], { type: "text/markdown;charset=utf-8" }));
+  const download = `${name.replace(/[\\/:*?"<>|.]/g, "").trim().slice(0, 60) || "chat"}.md`;
+  Object.assign(document.createElement("a"), { href, download }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}

@@ -1,0 +1,41 @@
+// Earlier versions of a conversation, after an edit or "Try again". Pure.
+//
+// `messages` is always the version that is shown. The message at which versions part has `others`, a list with the messages of
+// each other version from there on, and `version`, its own place among them.
+
+/** The versions from `index` on, in their order. */
+function versionsAt(messages, index) {
+  if (index >= messages.length) return [];
+  const { others = [], version = 0, ...first } = messages[index];
+  return [...others.slice(0, version), [first, ...messages.slice(index + 1)], ...others.slice(version)];
+}
+
+function showing(messages, index, versions, version) {
+  const [first, ...rest] = versions[version];
+  const others = versions.filter((_, number) => number !== version);
+  return [...messages.slice(0, index), others.length > 0 ? { ...first, others, version } : first, ...rest];
+}
+
+/** With `tail` as the newest version from `index` on. A response without any text is not kept. */
+export function withVersion(messages, index, tail) {
+  const kept = versionsAt(messages, index).filter(([first, next]) => first.role === "user" || first.content || first.reasoning || next);
+  return showing(messages, index, [...kept, tail], kept.length);
+}
+
+export function atVersion(messages, index, version) {
+  const versions = versionsAt(messages, index);
+  return versions[version] ? showing(messages, index, versions, version) : messages;
+}
+
+/** With `message` in place of the one that has its `key`, in whichever version. */
+export function replaced(messages, message) {
+  return messages.map((one) => {
+    const others = one.others?.map((tail) => replaced(tail, message));
+    return { ...(one.key === message.key ? message : one), others, version: one.version };
+  });
+}
+
+/** The messages of all versions. */
+export function everyMessage(messages) {
+  return messages.flatMap((message) => [message, ...(message.others ?? []).flatMap(everyMessage)]);
+}

@@ -1,0 +1,227 @@
+"""No chat is lost, revived or mixed with another: not by an edit, a reload, or a second tab."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from playwright.sync_api import Locator, Page, expect
+
+from meshinfer_testing.backend import Script
+from meshinfer_testing.text import tiny_tokenizer
+from tests.api.web.conftest import Node
+from tests.api.web.test_chat import FILL_STORAGE
+
+
+@pytest.fixture
+def screen() -> str:
+    """The list of chats is always in sight."""
+    return "wide"
+
+
+@pytest.fixture
+def node(start_node: Callable[..., Node]) -> Node:
+    return start_node()
+
+
+@pytest.fixture
+def page(node: Node, open_page: Callable[..., Any]) -> Iterator[Page]:
+    with open_page(node) as opened:
+        yield opened
+
+
+def field(page: Page) -> Locator:
+    return page.get_by_label("Message", exact=True)
+
+
+def button(page: Page, name: str) -> Locator:
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def texts(page: Page) -> Locator:
+    return page.locator(".said > p, .markdown")
+
+
+def listed(page: Page) -> Locator:
+    return page.get_by_role("navigation", name="Conversations").get_by_role("listitem")
+
+
+def say(node: Node, page: Page, question: str, answer: str) -> None:
+    node.backend.script = Script(answer=answer)
+    field(page).fill(question)
+    field(page).press("Enter")
+    expect(page.locator(".markdown").last).to_have_text(answer)
+    expect(button(page, "Send")).to_be_visible()
+
+
+def begin(node: Node, page: Page) -> Callable[[], None]:
+    """Begin the answer `abc`, which waits after its first letter. Returns what lets it end."""
+    pace = node.run(trio.Event)
+    node.backend.script = Script(answer="abc", pace=pace)
+    field(page).fill("slow")
+    field(page).press("Enter")
+    expect(page.locator(".markdown").last).to_have_text("a")
+    return lambda: node.run(pace.set)
+
+
+def last_prompt(node: Node) -> str:
+    return tiny_tokenizer().decode(list(node.backend.requests[-1].prompt_ids))
+
+
+def wait_idle(node: Node) -> None:
+    trio.from_thread.run(node.backend.wait_idle, trio_token=node.token)
+
+
+@contextmanager
+def second_tab(page: Page) -> Iterator[Page]:
+    with closing(page.context.new_page()) as other:
+        other.on("dialog", lambda dialog: dialog.accept())
+        other.goto(page.url)
+        yield other
+
+
+def test_a_new_chat_is_empty_and_has_the_last_options(node: Node, page: Page):
+    page.get_by_label("Options").click()
+    page.get_by_label("System prompt").fill("RULE")
+    page.get_by_label("Temperature").fill("7")
+    page.get_by_label("System prompt").press("Escape")
+    page.locator("input[type=file]").first.set_input_files({"name": "a.txt", "mimeType": "text/plain", "buffer": b"1"})
+    say(node, page, "one", "A")
+    page.get_by_role("link", name="New chat").click()
+    expect(page.get_by_text("System prompt: RULE")).to_be_visible()
+    expect(field(page)).to_have_value("")
+    expect(page.get_by_role("list", name="Files")).to_have_count(0)
+    page.get_by_label("Options").click()
+    page.get_by_label("System prompt").fill("SECRET")
+    page.get_by_label("Private").check()
+    page.keyboard.press("Escape")
+    say(node, page, "two", "B")
+    assert node.backend.requests[-1].sampling.temperature == 2
+    assert "SECRET" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
+
+
+def test_edits_and_further_tries_keep_the_earlier_versions(node: Node, page: Page):
+    say(node, page, "one", "A")
+    say(node, page, "two", "B")
+    node.backend.script = Script(answer="C")
+    button(page, "Try again").click()
+    expect(texts(page)).to_have_text(["one", "A", "two", "C"])
+    button(page, "Previous version").click()
+    button(page, "Edit this message").first.click()
+    expect(texts(page)).to_have_text(["one", "A", "two", "B"])
+    field(page).fill("better")
+    page.reload()
+    expect(field(page)).to_have_value("better")
+    say(node, page, "best", "D")
+    expect(texts(page)).to_have_text(["best", "D"])
+    assert "two" not in last_prompt(node)
+    page.reload()
+    button(page, "Previous version").click()
+    button(page, "Next version").last.click()
+    expect(texts(page)).to_have_text(["one", "A", "two", "C"])
+
+
+def test_the_up_arrow_edits_and_escape_cancels(node: Node, page: Page):
+    say(node, page, "one", "A")
+    field(page).press("ArrowUp")
+    expect(field(page)).to_have_value("one")
+    field(page).press("Escape")
+    expect(field(page)).to_have_value("")
+    say(node, page, "two", "B")
+    expect(texts(page)).to_have_text(["one", "A", "two", "B"])
+
+
+@pytest.mark.parametrize("how", ["stop", "reload"])
+def test_an_interrupted_answer_can_be_continued(node: Node, page: Page, how: str):
+    begin(node, page)
+    button(page, "Stop").click() if how == "stop" else page.reload()
+    expect(page.locator(".event")).to_contain_text("Stopped." if how == "stop" else "This response is incomplete")
+    expect(page.get_by_role("alert")).to_have_count(0)
+    node.backend.script = Script(answer=" rest")
+    button(page, "Continue").click()
+    expect(texts(page)).to_have_text(["slow", "a rest"])
+    expect(button(page, "Try again")).to_be_visible()
+    expect(button(page, "Continue")).to_have_count(0)
+    assert last_prompt(node).endswith("assistant\na")
+
+
+def test_an_answer_stays_in_its_chat_and_keeps_its_new_name(node: Node, page: Page):
+    end = begin(node, page)
+    listed(page).hover()
+    button(page, "Rename slow").click()
+    page.keyboard.type("Mine <b>\n")
+    page.get_by_role("link", name="New chat").click()
+    say(node, page, "other", "B")
+    end()
+    wait_idle(node)
+    expect(texts(page)).to_have_text(["other", "B"])
+    page.get_by_role("link", name="Mine <b>").click()
+    expect(texts(page)).to_have_text(["slow", "abc"])
+
+
+@pytest.mark.parametrize("is_in_other_tab", [False, True])
+def test_a_deleted_chat_ends_its_answer_and_stays_deleted(node: Node, page: Page, is_in_other_tab: bool):
+    begin(node, page)
+    field(page).fill("typed")
+    with second_tab(page) as other:
+        deleting = other if is_in_other_tab else page
+        listed(deleting).hover()
+        button(deleting, "Delete slow").click()
+        wait_idle(node)
+        expect(field(page)).to_have_value("typed" if is_in_other_tab else "")
+        page.reload()
+        for each in (page, other):
+            expect(each.get_by_text("What would you like to know?")).to_be_visible()
+            expect(listed(each)).to_have_count(0)
+
+
+def test_a_second_tab_follows_an_answer_and_can_stop_it(node: Node, page: Page):
+    begin(node, page)
+    with second_tab(page) as other:
+        button(other, "Stop").click()
+        wait_idle(node)
+        expect(page.get_by_text("Stopped.", exact=True)).to_be_visible()
+        expect(texts(other)).to_have_text(["slow", "a"])
+        say(node, other, "two", "B")
+        expect(texts(page)).to_have_text(["slow", "a", "two", "B"])
+        expect(button(page, "Send")).to_be_visible()
+        say(node, page, "three", "C")
+        expect(texts(other)).to_have_text(["slow", "a", "two", "B", "three", "C"])
+
+
+def test_a_full_storage_keeps_what_it_had(node: Node, page: Page):
+    say(node, page, "one", "A")
+    page.evaluate(FILL_STORAGE)
+    say(node, page, "two", "B")
+    expect(page.get_by_role("alert")).to_contain_text("storage is full")
+    page.reload()
+    expect(texts(page)).to_contain_text(["one", "A"])
+
+
+def test_a_chat_is_exported_as_markdown(node: Node, page: Page):
+    say(node, page, "Why a/b?", "Grüße")
+    with page.expect_download() as download:
+        button(page, "Export as Markdown").click()
+    assert download.value.suggested_filename == "Why ab.md"
+    saved = Path(download.value.path()).read_text(encoding="utf-8")
+    assert saved == "# Why a/b?\n\n## You\n\nWhy a/b?\n\n## tiny\n\nGrüße\n"
+
+
+def test_the_text_of_a_pdf_file_is_sent(node: Node, page: Page):
+    with closing(page.context.new_page()) as printer:
+        printer.set_content('<p>Grüße 50,000</p><p style="break-before: page">The end</p>')
+        files = {"text": printer.pdf()}
+        printer.set_content('<div style="border: 9px solid"></div>')
+        files |= {"scan": printer.pdf(), "cut": files["text"][:200]}
+    for name, problem in (("scan", "has no text"), ("cut", "is damaged"), ("text", "")):
+        chosen = {"name": f"{name}.pdf", "mimeType": "application/pdf", "buffer": files[name]}
+        page.locator("input[type=file]").first.set_input_files(chosen)  # type: ignore[arg-type]
+        expect(page.get_by_role("alert") if problem else page.get_by_role("list", name="Files")).to_contain_text(
+            problem
+        )
+    say(node, page, "What is it?", "A")
+    assert "[page 1]\nGrüße 50,000\n\n[page 2]\nThe end" in last_prompt(node)
