@@ -397,10 +397,12 @@ def _describe(directory: Path, model_id: str, digest: str) -> str:
 
 def _derive(files: list[Path], directory: Path) -> str:
     from meshinfer.engine.gguf_model import derive_files  # noqa: PLC0415 - loads tokenizers
+    from meshinfer.text.gguf.templates import TemplateNote  # noqa: PLC0415
 
     hide_gpus()  # llama.cpp may check the model
     extra, weight_bytes, notes = derive_files(files, directory)
-    return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes})
+    on_template = [note for note in notes if isinstance(note, TemplateNote)]
+    return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes, "template_notes": on_template})
 
 
 def _check(directory: Path) -> str:

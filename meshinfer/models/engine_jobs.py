@@ -101,6 +101,8 @@ class DerivedFromGguf:
     """The least memory that its weights take."""
     notes: tuple[str, ...]
     """Sentences for the user."""
+    template_notes: tuple[str, ...] = ()
+    """Those of them that say that the file has no chat template."""
 
 
 def derive_from_gguf(files: Sequence[Path], directory: Path, watch: ProgressObserver) -> DerivedFromGguf:

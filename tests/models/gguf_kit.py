@@ -14,6 +14,7 @@ from meshinfer.engine import gguf_model
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.text.gguf.templates import TemplateNote
 
 
 def describe(directory: Path, model_id: ModelId, _watch: object = None, *, digest: str = "") -> ModelCard:
@@ -24,7 +25,8 @@ def describe(directory: Path, model_id: ModelId, _watch: object = None, *, diges
 
 def run_jobs_here(monkeypatch: pytest.MonkeyPatch) -> None:
     def derive(files: Sequence[Path], directory: Path, _watch: object) -> engine_jobs.DerivedFromGguf:
-        return engine_jobs.DerivedFromGguf(*gguf_model.derive_files(files, directory))
+        extra, size, notes = gguf_model.derive_files(files, directory)
+        return engine_jobs.DerivedFromGguf(extra, size, notes, tuple(n for n in notes if isinstance(n, TemplateNote)))
 
     monkeypatch.setattr(engine_jobs, "derive_from_gguf", derive)
     monkeypatch.setattr(engine_jobs, "describe", describe)

@@ -184,7 +184,7 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
     if runs and derived.extra not in staging.mesh_extras:
         require_extra(derived.extra, typed_name(staging.model_id))
     staging.notes.extend(derived.notes)
-    staging.template_notes.extend(derived.notes)
+    staging.template_notes.extend(derived.template_notes)
 
 
 def require_memory(weight_bytes: int, staging: PartialModel, *, may_use_disk: bool = False) -> None:

@@ -75,6 +75,12 @@ _RWKV = _Turns("RWKV World", "", "System: {}\n\n", "User: {}\n\n", "Assistant: {
 _BY_NAME = {"chatml": _CHATML, "rwkv-world": _RWKV, "llama2": _MISTRAL}
 
 
+class TemplateNote(str):
+    """A note that no longer holds once the model has a template from another source."""
+
+    __slots__ = ()
+
+
 def chat_templates(metadata: Mapping[str, Any]) -> tuple[str | list[dict[str, str]] | None, tuple[str, ...]]:
     """The setting `chat_template` of tokenizer_config.json, and notes for the user."""
     found = {
@@ -87,9 +93,9 @@ def chat_templates(metadata: Mapping[str, Any]) -> tuple[str | list[dict[str, st
     if found or metadata.get("general.architecture") in DEEPSEEK_TYPES:
         return found.get("default"), ()
     if (form := _fallback(metadata)) is None:
-        return None, ("The GGUF file has no chat template, so the model only continues texts.",)
+        return None, (TemplateNote("The GGUF file has no chat template, so the model only continues texts."),)
     return form.source(), (
-        f"The GGUF file has no chat template, so conversations are written in the {form.name} format.",
+        TemplateNote(f"The GGUF file has no chat template, so conversations are written in the {form.name} format."),
     )
 
 
