@@ -38,7 +38,7 @@ from meshinfer.cli.engine import command as engine
 from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.share.command import share
 from meshinfer.cli.shell_completion import calling_powershell, install_in_powershell
-from meshinfer.cli.terminal import err, is_verbose, repeat_causes, show_error
+from meshinfer.cli.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
 from meshinfer.system.terminal import command_line
 
 _UsageError: type[Exception] = typer.BadParameter.__mro__[1]
@@ -148,7 +148,7 @@ class _Commands(_Group):
             show_error(error, None)
             raise typer.Exit(2) from error
         except MeshinferError as error:
-            show_error(error, home_named(ctx), verbose=is_verbose(ctx))
+            show_error(error, home_named(ctx), verbose=is_verbose(ctx), offers_verbose=has_verbose(ctx))
             repeat_causes()
             raise typer.Exit(1) from error
         except _UsageError as error:

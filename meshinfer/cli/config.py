@@ -104,7 +104,7 @@ def _print_settings(place: Path, *, is_brief: bool) -> None:
 
     out.print(table_of("Setting", common), "", crop=False)
     if is_brief:
-        out.print(with_home(f"`meshinfer config list` adds {len(advanced)} advanced settings.", place), soft_wrap=True)
+        out.print(with_home(f"`meshinfer config list` adds {len(advanced)} advanced settings.", place))
     else:
         out.print(table_of("Advanced setting", advanced), crop=False)
     hint = f"File: {place / FILE_NAME}\nTo change a setting: `meshinfer config set NAME VALUE`"

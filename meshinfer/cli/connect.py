@@ -51,7 +51,7 @@ def connect(
         known = known.with_images()
     out.print(known.lines(values), soft_wrap=True)
     if known.hint:
-        err.print(f"\n{known.advice(values)}", soft_wrap=True)
+        err.print_command(f"\n{known.advice(values)}")
     if agent := CODING_AGENTS.get(client.lower()):
         warn_of_short_context(agent, url, api_key, chosen, context)
         if conflicts := agent.conflicts(Served(url, key, chosen, context), Invocation((), os.environ)):

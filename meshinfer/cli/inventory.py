@@ -12,7 +12,7 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, get, post, visible_nodes
 from meshinfer.cli.agent_lookup import agent_url, home_names, meant_model, mesh_names, store_of, usable_context
 from meshinfer.cli.instances import cache_tokens, is_answering, is_embedder
-from meshinfer.cli.mesh_texts import interruption_lines, name_of, route
+from meshinfer.cli.mesh_texts import interruption_lines, name_of, route, without_cpu_name
 from meshinfer.cli.model_facts import print_field, print_model
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -40,7 +40,7 @@ def list_usable(
     if as_json:
         print_json(rows)
         return
-    table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",))
+    table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",), lifts_names=True)
     for row in rows:
         where = printable(", ".join(name + " (part)" * (name in row.get("in_part", ())) for name in row["where"]))
         table.add_row(printable(row["name"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
@@ -91,7 +91,7 @@ def ps(
 ) -> None:
     """List the loaded models, with their memory and the layers on each node.
 
-    SIZE is the reserved memory, which `meshinfer stop` frees: weights, the whole KV cache, and the runners.
+    SIZE is the memory that `meshinfer stop` frees. CONTEXT is how long a conversation can get.
     An extra instance takes parallel requests, and gives its memory to any model that needs it.
     """
     url, loaded = _loaded(api, home, api_key) or ("", {"instances": []})
@@ -101,19 +101,10 @@ def ps(
         return
     from meshinfer.cli.speculation import drafts_text
 
-    has_drafts = any(map(drafts_text, instances))
-    headings = (
-        "NAME",
-        "SIZE",
-        "PROCESSOR",
-        "CONTEXT",
-        "KV CACHE",
-        "STATE",
-        "LAYERS",
-        *(["INSTANCE"] if verbose else []),
-        *(["DRAFTS"] if has_drafts else []),
-    )
-    table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
+    more = ("KV CACHE NOW", "INSTANCE", *(["DRAFTS"] * any(map(drafts_text, instances)))) if verbose else ()
+    headings = ("NAME", "SIZE", "PROCESSOR", "CONTEXT", "STATE", "LAYERS", *more)
+    right = ("SIZE", "CONTEXT", "KV CACHE NOW")
+    table = Table(*headings, right=right, folds=() if verbose else ("LAYERS",), lifts_names=not verbose)
     nodes = visible_nodes(url, api_key) if instances else {}
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
     awaited, extras = loaded.get("waiting_for", []), loaded.get("extra_ids", ())
@@ -122,24 +113,39 @@ def ps(
     for each, name in zip(instances, names, strict=True):
         state = waiting_text(each["model_id"], awaited) or _state(each) + ", from disk" * each.get("from_disk", False)
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
-        processors = (seat.get("runs_on") or nodes.get(seat["node_id"], {}).get("accelerator", "?") for seat in live)
+        processors = (_processor(seat, nodes[seat["node_id"]], verbose=verbose) for seat in live)
         size = sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])
+        details = {
+            "KV CACHE NOW": "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
+            "INSTANCE": each["instance_id"],
+            "DRAFTS": drafts_text(each),
+        }
         table.add_row(
             name,
             format_bytes(size) if size or nodes else "-",  # a guest sees neither
-            printable("; ".join(dict.fromkeys(processors))),
+            ("; " if verbose else ", ").join(dict.fromkeys(processors)),
             str(usable_context(url, api_key, name) or "-"),
-            "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
             state + (", extra" if each["instance_id"] in extras else ", pinned" if each["model_id"] in pinned else ""),
             route(each, named),
-            *([each["instance_id"]] if verbose else []),
-            *([drafts_text(each)] if has_drafts else []),
+            *(details[heading] for heading in more),
         )
     out.print(table, crop=False)
     for line in interruption_lines(loaded.get("interruptions", ()), home):
         err.print(line)
     if not url:
         err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
+
+
+def _processor(seat: Any, node: Any, *, verbose: bool) -> str:
+    """What a seat computes on. `verbose` adds the engine, the name of the CPU, and where the experts are."""
+    from meshinfer.topology.placement import LLAMA_ENGINE, engine_title
+
+    runs_on: str = seat.get("runs_on") or node.get("accelerator", "?")
+    if verbose:
+        return printable(runs_on)
+    if seat.get("engine") == LLAMA_ENGINE:  # only `runs_on` names its devices
+        return printable(runs_on.removeprefix(f"{engine_title(LLAMA_ENGINE)} on ").partition(", ")[0])
+    return without_cpu_name(node.get("accelerator", "?"))
 
 
 def _state(instance: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, out, warn, with_home
+from meshinfer.cli.word_wrap import padded
 from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
 from meshinfer.transport.home_lock import api_of, last_port
 
@@ -64,9 +66,17 @@ def print_invitation(code: str, addresses: Sequence[str] = ()) -> None:
     """Print the code and the commands for other laptops. Lines are not wrapped, so that they can be copied."""
     from meshinfer.transport.invitation import format_invitation
 
+    command = f"meshinfer join {format_invitation(code, addresses)}"
+    if out.is_terminal:
+        out.print(Text.assemble(("Join code  ", "dim"), code))
+        out.print("On every other laptop, run once:", style="dim")
+        # `join` ignores spaces around the addresses. PowerShell would read a word that begins with @ as a variable.
+        out.print_command(padded(re.split(r"(?<=[@+])", command), out.width))
+        out.print(Text.assemble(("and then  ", "dim"), "meshinfer up"))
+        return
     for label, text in (
         ("Join code", code),
-        ("On every other laptop, once", f"meshinfer join {format_invitation(code, addresses)}"),
+        ("On every other laptop, once", command),
         ("and then", "meshinfer up"),
     ):
         out.print(Text(f"{label:<30}", style="dim") + Text(text), soft_wrap=True)

@@ -77,7 +77,7 @@ def remove(
         preview = get(url, api_key, f"/members/{quote(node, safe='')}")
     except (NoAgent, NotFound) as error:  # other tools remove models with this word
         advice = filter(None, (error.do, "To delete a model, use `meshinfer rm MODEL`"))
-        raise MeshinferError(error.what, do=". ".join(advice)) from None
+        raise MeshinferError(error.what, do=". ".join(advice), **error.facts) from None
     _warn_of(preview)
     if not yes:
         if not is_terminal(sys.stdin):

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from rich.console import Group
 from rich.text import Text
 
 from meshinfer.base.units import format_layers, format_rate, format_seconds
-from meshinfer.cli.terminal import printable, warn, with_home
+from meshinfer.cli.terminal import Paragraph, printable, warn, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
+SAME_VERSION = "Update all nodes to the same one"
 _MOST_REMARKS = 5
 
 
@@ -24,14 +27,25 @@ def remark_lines(remarks: list[Any]) -> list[str]:
 
 
 def versions(nodes: dict[str, Any]) -> Text:
+    """Which build the nodes run, and the remedy if they differ."""
+    if has_one_version(nodes):
+        return Text(version_text(nodes), style="dim")
+    return Text(f"{version_text(nodes)}. {SAME_VERSION}", style="yellow")
+
+
+def has_one_version(nodes: dict[str, Any]) -> bool:
+    return len({node.get("version") or "" for node in nodes.values()}) <= 1
+
+
+def version_text(nodes: dict[str, Any]) -> str:
     """Which build the nodes run. An agent of the first release does not report it."""
     running: dict[str, list[str]] = {}
     for node_id, node in nodes.items():
         running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
     if len(running) == 1:
-        return Text(f"meshinfer {next(iter(running))}", style="dim")
+        return f"meshinfer {next(iter(running))}"
     each = "; ".join(f"{version} on {', '.join(names)}" for version, names in running.items())
-    return Text(f"different versions of meshinfer: {each}. Update all nodes to the same one", style="yellow")
+    return f"different versions of meshinfer: {each}"
 
 
 def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
@@ -56,32 +70,49 @@ def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
     return ", ".join(parts)
 
 
-def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
-    """What the mesh would lose with each node that cannot be spared."""
+def lost_with(losses: dict[str, Any], nodes: dict[str, Any], *, verbose: bool = True) -> list[str]:
+    """Which models stop without each node that cannot be spared, and why. Only `verbose` names layers."""
     lines: list[str] = []
     for node_id, loss in losses.items():
-        name = name_of(node_id, nodes)
-        lines += [
-            f"{name} has the only copy of {format_layers(ranges)} of {model_id}"
-            for model_id, ranges in loss.get("layers", {}).items()
-        ]
-        lines += [
-            f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
-            + (f". It waits instead of running from disk, because {why}" if (why := lost.get("not_from_disk")) else "")
-            for lost in loss["instances"]
-            if lost["model_id"] not in loss["models"]
-        ]
+        name, layers = name_of(node_id, nodes), loss.get("layers", {})
+        loaded = {lost["model_id"]: lost for lost in loss["instances"]}
+        for model_id, lost in loaded.items():
+            why = lost["explanation"]
+            if model_id in layers:
+                why = f"{name} has the only copy of {format_layers(layers[model_id]) if verbose else 'some layers'}"
+            elif verbose and lost.get("not_from_disk"):
+                why += f". It waits instead of running from disk, because {lost['not_from_disk']}"
+            lines.append(f"without {name}, {model_id} stops: {why}")
+        stored = [model_id for model_id in layers if model_id not in loaded]
+        if verbose:
+            copies = ((each, format_layers(layers[each])) for each in stored)
+            lines += [f"without {name}, {each} cannot run: {name} has the only copy of {part}" for each, part in copies]
+        elif stored:
+            lines.append(f"without {name}, {', '.join(stored)} cannot run: {name} has the only copy")
     return lines
+
+
+def loss_section(lines: Iterable[str]) -> Group:
+    """What the loss of each laptop would mean, as a list under a heading."""
+    items = (Paragraph(f"{line.removesuffix('.')}.", label="- ") for line in lines)
+    return Group("", Text("If a laptop is lost", style="bold"), *items)
 
 
 def lost_already(lost_layers: dict[str, Any]) -> list[str]:
     """For each model of which layers are lost: which ones, and what to do."""
     from meshinfer.planning.preview_texts import layers_lost
 
-    return [
-        printable(f"{layers_lost(model_id, ranges)} `meshinfer models rm {model_id}` on each node deletes the rest.")
-        for model_id, ranges in lost_layers.items()
-    ]
+    return [printable(f"{layers_lost(model, ranges)} {removal(model)}.") for model, ranges in lost_layers.items()]
+
+
+def removal(model_id: str) -> str:
+    """How to get rid of a model of which layers are lost."""
+    return f"`meshinfer models rm {model_id}` on each node deletes the rest"
+
+
+def without_cpu_name(devices: str) -> str:
+    """An accelerator, or what a seat runs on, with `CPU` for `CPU (Intel(R) Core(TM) i5-8250U @ 1.60GHz)`."""
+    return printable(re.sub(r"\bCPU \(.*\)", "CPU", devices))
 
 
 def interruption_lines(interruptions: Iterable[Any], home: Path | None = None) -> list[Text]:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import quote
 
 import typer
+from rich.console import Group, RenderableType
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, Refused, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, instances_here
@@ -19,12 +21,14 @@ from meshinfer.cli.agent_lookup import agent_url, home_names, mesh_names, model_
 from meshinfer.cli.engine.extras import offer_for_images, offering_extra
 from meshinfer.cli.home_cache import clear_in_home
 from meshinfer.cli.instances import is_answering
+from meshinfer.cli.model_fit import THIS_MACHINE, Rooms, estimated_fit, own_room, rooms_of
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
     App,
     HomeOption,
     JsonOption,
+    VerboseOption,
     home_or_default,
     model_name,
     reads,
@@ -32,7 +36,7 @@ from meshinfer.cli.options import (
 from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.pulling import get_model, mesh_offer, pull_by_agent
 from meshinfer.cli.shell_completion import known_models, mesh_models
-from meshinfer.cli.terminal import Table, err, out, print_json, printable, warn
+from meshinfer.cli.terminal import Paragraph, Table, err, out, print_json, printable, warn, with_home
 from meshinfer.models.formats.extras import install_command, installed_extras
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.terminal import is_terminal
@@ -49,9 +53,13 @@ app = App(help="List, search, pull and remove models.", no_args_is_help=True, ri
 
 @app.command("list")
 def list_models(
-    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
-    """List the models of this node and of the mesh (if an agent runs), those of other programs here, and some to pull."""
+    """List the models that need no download, then those of the catalogue that fit this mesh."""
     from meshinfer.api.embeddings.tasks import card_capabilities
     from meshinfer.cli.forms import chosen_forms
     from meshinfer.models.catalogue import catalogue
@@ -60,6 +68,7 @@ def list_models(
 
     store = store_of(home)
     elsewhere, sizes, transfers = _mesh_models(api, home, api_key)
+    has_agent = transfers is not None
     forms = chosen_forms(None if transfers is None else agent_url(api, home), api_key, home)
     cards = (manifest.info.card for manifest in store.manifests())
     capabilities: dict[str, list[str]] = {card.model_id: card_capabilities(card) for card in cards}
@@ -108,26 +117,49 @@ def list_models(
             row["capabilities"] = capabilities[row["id"]]
     if as_json:
         print_json(rows)
-    else:
-        out.print(models_table(rows), crop=False)
+        return
+    rooms = own_room(home)
+    if has_agent:
+        with suppress(MeshinferError):  # a client's key is refused
+            rooms = rooms_of(api, home, api_key)
+    out.print(_by_fit(rows, rooms, verbose=verbose), crop=False)
+    hint = "`meshinfer run MODEL` pulls and runs one. `meshinfer plan MODEL` shows the exact fit and the speed."
+    err.print(with_home(f"\n{hint}", home), style="dim")
+
+
+def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group:
+    """The models at hand, those that fit, and the rest. Only `verbose` shows more of the rest than their names."""
+    here, fitting, large = (list[dict[str, Any]]() for _ in range(3))
+    for row in rows:
+        is_here = any(row.get(key) for key in ("held", "nodes", "found", "transfers", "partial_bytes"))
+        (here if is_here else large if estimated_fit(row["size_bytes"] or 0, rooms)[1] else fitting).append(row)
+    fits = "FITS THIS LAPTOP" if THIS_MACHINE in rooms else "FITS THIS MESH"
+    sections = ("HERE", here), (fits, fitting), ("NEEDS MORE MEMORY", large if verbose else [])
+    parts: list[RenderableType] = []
+    for heading, models in sections:
+        parts += ["", models_table(models, heading)] if models else []
+    if large and not verbose:
+        names = ", ".join(row["alias"] or row["id"] for row in large)
+        parts += ["", Text("NEEDS MORE MEMORY (--verbose shows how much)", style="bold"), Paragraph(names, "dim")]
+    return Group(*parts[1:])
 
 
 _KINDS = {"vision": "takes images", "embedding": "embedding model", "rerank": "reranker"}
 
 
-def models_table(rows: list[dict[str, Any]]) -> Table:
-    table = Table("MODEL", "SIZE", "HERE", "NODES", "", right=("SIZE", "NODES"), folds=("",))
+def models_table(rows: list[dict[str, Any]], heading: str = "MODEL") -> Table:
+    table = Table(heading, "SIZE", "", right=("SIZE",), folds=("",))
     for row in rows:
         found = row.get("found")
         named = row["alias"] or (printable(found["name"]) if found else row["id"])
         size = format_bytes(row["size_bytes"]) if row["size_bytes"] else ""
-        about = row["about"]
+        about = row["about"].removesuffix(f" {named}")  # its source often has its name
         if row["transfers"]:
             about = "; ".join(
                 f"{printable(each['node_name'])} gets it: {transfer_text(each)}" for each in row["transfers"]
             )
         elif found and not row["nodes"]:
-            about = f"in {found['program']}; " + (found["problem"] or "needs no download")
+            about = "; ".join(filter(None, (f"in {found['program']}", found["problem"])))
             if (extra := found.get("extra")) and extra not in installed_extras():
                 about += f"; runs here after `{install_command(extra)}`"
         elif row["partial_bytes"] and row["nodes"]:
@@ -135,12 +167,12 @@ def models_table(rows: list[dict[str, Any]]) -> Table:
         elif row["partial_bytes"]:
             about = f"incomplete, {format_bytes(row['partial_bytes'])} here; continue with pull, or delete with rm"
         elif row["nodes"] and not row["held"]:
-            about = "on other nodes: `chat` uses it there, `pull` copies it to this one"
-        elif not row["held"]:
-            about = f"can be pulled{' as GGUF' if row.get('form') == 'gguf' else ''}: {about}"
+            about = "on another laptop"
+        elif not row["held"] and row.get("form") == "gguf":
+            about += "; as GGUF"
         kinds = [_KINDS[name] for name in row.get("capabilities", ()) if name in _KINDS]
         about = "; ".join(filter(None, [*(kind for kind in kinds if kind not in about), about]))
-        table.add_row(named, size, "yes" if row["held"] else "", str(len(row["nodes"]) or ""), Text(about, style="dim"))
+        table.add_row(named, size, Text(about, style="dim"))
     return table
 
 

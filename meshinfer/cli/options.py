@@ -360,7 +360,8 @@ ConcurrencyOption = Annotated[
     int | None, typer.Option("--concurrency", min=1, help="Number of conversations to reserve memory for.")
 ]
 VerboseOption = Annotated[
-    bool, typer.Option("--verbose", "-v", callback=show_details, help="Also show ids and other internal details.")
+    bool,
+    typer.Option("--verbose", "-v", callback=show_details, help="Also show the details."),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 

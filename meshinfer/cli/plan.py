@@ -1,8 +1,9 @@
-"""`meshinfer plan`: shows all possible placements of a model, best first, and all refusals with their numbers."""
+"""`meshinfer plan`: shows the best placement of a model, or why there is none. `--verbose` shows all candidates."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,7 +17,7 @@ from meshinfer.base.units import format_bytes, format_rate, format_seconds, form
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_names
 from meshinfer.cli.instances import cache_tokens, engine_wishes, is_embedder
-from meshinfer.cli.mesh_texts import going_on, lost_with, name_of, remark_lines, route
+from meshinfer.cli.mesh_texts import going_on, loss_section, lost_with, name_of, remark_lines, route, without_cpu_name
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -35,7 +36,7 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.progress import waiting_text
-from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
+from meshinfer.cli.terminal import Paragraph, Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -106,12 +107,12 @@ def plan(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
-    verbose: VerboseOption = False,  # noqa: ARG001 - for errors
+    verbose: VerboseOption = False,
     kv_cache: KvCacheOption = None,
     engine: EngineOption = None,
     experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
-    """Show where a model would be placed, how fast it would run there, and why not elsewhere. Changes nothing.
+    """Show where a model would be placed, and how fast it would run there. Changes nothing.
 
     A model of the hub that no node has yet is planned from its config and the headers of its files.
     """
@@ -119,6 +120,7 @@ def plan(
     from meshinfer.cli.model_choice import weights_to_get
     from meshinfer.models.catalogue import open_alias
     from meshinfer.planning.model_form import form_for
+    from meshinfer.planning.pool_sizes import CONTEXT_STEP
 
     url = agent_url(api, home)
     known = mesh_names(url, api_key)
@@ -149,9 +151,17 @@ def plan(
         **engine_wishes(engine, experts_on_disk),
     )
 
+    verbose = verbose or explain
+
     def preview(model_id: str) -> Any:
+        asked = {"model_id": model_id, **params}
         with err.status(f"planning {printable(model_id)} …"):  # a model of the hub takes seconds
-            return get(url, api_key, "/instance/previews", {"model_id": model_id, **params})
+            answer = get(url, api_key, "/instance/previews", asked)
+            if _lacks_memory(answer) and not (as_json or verbose or context or concurrency):
+                # A request is refused with what the shortest context needs, so that figure is shown here too.
+                least = get(url, api_key, "/instance/previews", asked | {"context": CONTEXT_STEP, "concurrency": 1})
+                return least if _lacks_memory(least) else answer
+            return answer
 
     if model not in held and (alias := open_alias(typed, model)):
         answer = with_form(alias, preview, url, api_key, home, wanted=form_for(engine), experts_on_disk=experts_on_disk)
@@ -168,27 +178,35 @@ def plan(
             running,
             download=answer.get("download"),
             home=home,
-            notes=workload_lines(answer, topology, prompt, output),
+            notes=workload_lines(answer, topology, prompt, output, verbose=verbose),
             load_seconds=answer.get("load_seconds"),
+            verbose=verbose,
         )
         out.print(shown, crop=False)
         if slow := remark_lines([each for each in answer.get("remarks", ()) if each["is_slow"]]):
-            lines = (Text(printable(with_home(line, home))) for line in slow)
+            lines = (Paragraph(with_home(line, home)) for line in slow)
             out.print("", Text("Slow nodes", style="bold"), *lines, sep="\n", crop=False)
         if evicted := answer.get("evicts"):
-            out.print("", printable(f"Unloaded to make room: {', '.join(evicted)} (idle)"), sep="\n", soft_wrap=True)
-        if len(topology) > 1 and (lines := _loss_lines(answer, topology)):
-            out.print("", Text("If a node is lost", style="bold"), *map(Text, lines), sep="\n", crop=False)
+            out.print("", Paragraph(f"Unloaded to make room: {', '.join(evicted)} (idle)"), crop=False)
+        if len(topology) > 1 and (lines := _loss_lines(answer, topology, verbose=verbose)):
+            out.print(loss_section(lines), crop=False)
         if explain:
             out.print(explanation(answer["previews"], topology), crop=False)
     if all(preview["error"] is not None for preview in answer["previews"]):
         raise typer.Exit(1)
 
 
-def _loss_lines(answer: Any, nodes: dict[str, Any]) -> list[str]:
+def _lacks_memory(answer: Any) -> bool:
+    """Whether there is no plan, and no shorter context would help."""
+    found = answer["previews"]
+    is_hopeless = all(each["error"] is not None and not each.get("fitting_context_tokens") for each in found)
+    return is_hopeless and any(each.get("reason") == "memory" for each in found[:1])
+
+
+def _loss_lines(answer: Any, nodes: dict[str, Any], *, verbose: bool) -> list[str]:
     slowed = answer.get("disk_failovers", ())
     lines = [f"without {name_of(each['node_id'], nodes)}, it {going_on(each)}" for each in slowed]
-    return [*lost_with(answer.get("losses") or {}, nodes), *lines]
+    return [*lost_with(answer.get("losses") or {}, nodes, verbose=verbose), *lines]
 
 
 def find_node(text: str, nodes: dict[str, Any]) -> str:
@@ -228,8 +246,9 @@ def previews(
     home: Path | None = None,
     notes: Sequence[str] = (),
     load_seconds: float | None = None,
+    verbose: bool = True,
 ) -> RenderableType:
-    """The running instances, the best plan with memory and speed, the other plans, unused nodes, and refusals."""
+    """The running instances, the best plan or refusal, and unused nodes. `verbose` adds arithmetic and all candidates."""
     plans = [preview for preview in answer if preview["error"] is None]
     refusals = [preview for preview in answer if preview["error"] is not None]
     models = {preview.get("model_id") for preview in answer}
@@ -243,40 +262,84 @@ def previews(
         if instance["model_id"] in models
     ]
     if plans:
-        about = f"  {reserved(plans[0])}{short_id(plans[0])}"
-        chosen = Text.assemble(("Chosen  ", "bold green"), route(plans[0], nodes), (about, "dim"))
-        parts += [chosen, memory_table(plans[0], nodes)]
-        parts += (Text(printable(line)) for line in engine_lines(plans[0], nodes))
-        if on_disk := plans[0].get("on_disk"):
-            parts.append(Text(printable(on_disk), style="yellow"))
-        parts += map(Text, () if is_embedder(plans[0]) else other_formats(plans[0], nodes))
-        if _lacks_snapshots(plans[0]):
-            parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
-        if prediction := plans[0].get("prediction"):
-            line = embedder_figures(prediction) if is_embedder(plans[0]) else figures(prediction, _holds_all(plans[0]))
-            parts.append(Text(line))
-        parts += (Text(printable(line)) for line in notes)
-        parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
+        parts += _chosen(plans[0], nodes, verbose=verbose)
+        parts += map(Paragraph, notes)
+        parts += [Paragraph(plans[0]["reason"], "dim")] if verbose else []
     elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
         parts.append(Text(f"This context is too long. The model fits with --context {fitting}.", style="bold red"))
     elif any(each.get("from_disk") for each in instances if each["model_id"] in models):
         parts.append(Text("This model does not fit into memory now.", style="bold red"))
     else:
         parts.append(Text("This model cannot be placed now.", style="bold red"))
-    parts += [
-        Text(printable(line)) for line in downloads(download, plans[0].get("fetches", ()) if plans else (), nodes)
-    ]
+    if not (plans or verbose):
+        parts += (Paragraph(with_home(line, home)) for line in _short_refusal(refusals, nodes))
+    parts += map(Paragraph, downloads(download, plans[0].get("fetches", ()) if plans else (), nodes))
     if load_seconds and plans[0].get("fetches"):
         parts.append(Text(f"First load: about {format_wait(load_seconds)}{' after the download' if download else ''}"))
-    if plans[1:]:
+    if verbose and plans[1:]:
         parts += ["", Text("Alternatives", style="bold"), others_table(plans[1:], nodes)]
     if declined:
         parts += ["", Text("Not needed", style="bold")]
-        parts += [Text(printable(node["explanation"])) for node in declined]
-    if refusals:
-        parts += ["", Text("Refused", style="bold")]
-        parts += [Text(printable(with_home(line, home))) for line in told_once(refusals, nodes)]
+        parts += [Paragraph(node["explanation"]) for node in declined]
+    if verbose and refusals:
+        parts += ["", Text("Ruled out" if plans else "Refused", style="bold")]
+        parts += [Paragraph(with_home(line, home), label="- ") for line in told_once(refusals, nodes)]
     return Group(*parts)
+
+
+def _chosen(preview: Any, nodes: dict[str, Any], *, verbose: bool) -> list[RenderableType]:
+    """The best plan, with its memory and speed."""
+    about = f"  {reserved(preview)}{short_id(preview)}" if verbose else ""
+    parts: list[RenderableType] = [Text.assemble(("Chosen  ", "bold green"), route(preview, nodes), (about, "dim"))]
+    if verbose:
+        parts += [memory_table(preview, nodes), *map(Paragraph, engine_lines(preview, nodes))]
+        parts += map(Paragraph, () if is_embedder(preview) else other_formats(preview, nodes))
+    else:
+        parts += ["", _needs_table(preview, nodes), ""]
+    if on_disk := preview.get("on_disk"):
+        parts.append(Paragraph(on_disk, "yellow"))
+    if _lacks_snapshots(preview):
+        parts.append(Paragraph(_NO_SNAPSHOTS, "yellow"))
+    if prediction := preview.get("prediction"):
+        speed = figures if verbose else _speed
+        line = embedder_figures(prediction) if is_embedder(preview) else speed(prediction, _holds_all(preview))
+        parts.append(Paragraph(line))
+    return parts
+
+
+def _needs_table(preview: Any, nodes: dict[str, Any]) -> Table:
+    headings = ("NODE", "LAYERS", "NEEDS", "HAS", "RUNS ON")
+    table = Table(*headings, right=headings[1:-1], folds=("RUNS ON",))
+    for seat, memory, runs_on in zip_longest(preview["seats"], preview["memory"], preview.get("runs_on", ())):
+        table.add_row(
+            name_of(seat["node_id"], nodes),
+            f"{seat['start']}–{seat['end'] - 1}",
+            format_bytes(memory["need_bytes"]),
+            format_bytes(memory["free_bytes"]),
+            without_cpu_name(runs_on or ""),
+        )
+    return table
+
+
+def _speed(prediction: Any, with_concurrency: bool) -> str:
+    """`figures` for users."""
+    rate = f"about {format_rate(prediction['tokens_per_second_alone'])} tokens/s"
+    if with_concurrency and prediction["concurrency"] > 1:
+        rate += (
+            f", or {format_rate(prediction['served_tokens_per_second'])} for {prediction['concurrency']} chats together"
+        )
+    return (
+        f"Speed: {rate}{'' if prediction['is_measured'] else ' (partly assumed)'}\n"
+        f"First token: after {format_seconds(prediction['ttft_seconds'])}, "
+        f"for a prompt of {prediction['prompt_tokens']:,} tokens"
+    )
+
+
+def _short_refusal(refusals: list[Any], nodes: dict[str, Any]) -> list[str]:
+    """The cause and the remedy of the first refusal. An agent of an earlier release has only the whole texts."""
+    if not (refusals and (summary := refusals[0].get("summary"))):
+        return told_once(refusals, nodes)
+    return [f"{each.removesuffix('.')}." for each in (summary, refusals[0].get("remedy")) if each]
 
 
 def _lacks_snapshots(preview: Any) -> bool:
@@ -392,9 +455,9 @@ def figures(prediction: Any, with_concurrency: bool = True) -> str:
 
 
 def workload_lines(
-    answer: Any, nodes: dict[str, Any], prompt: int | None = None, output: int | None = None
+    answer: Any, nodes: dict[str, Any], prompt: int | None = None, output: int | None = None, *, verbose: bool = True
 ) -> list[str]:
-    """The requests that the chosen plan assumes, and what idle nodes would gain for a long prompt."""
+    """The requests that the chosen plan assumes (if `verbose`), and what idle nodes would gain for a long prompt."""
     chosen = next((each for each in answer["previews"] if each["error"] is None), None)
     if chosen is None or is_embedder(chosen) or not (prediction := chosen.get("prediction")):
         return []
@@ -403,7 +466,7 @@ def workload_lines(
         "default": "; --prompt and --output change that",
     }
     sizes = f"prompts of {prediction['prompt_tokens']} tokens and responses of {prediction['output_tokens']}"
-    lines = [f"Assumed: {sizes}{sources.get(answer.get('workload'), '')}"]
+    lines = [f"Assumed: {sizes}{sources.get(answer.get('workload'), '')}"] if verbose else []
     if prediction["prompt_tokens"] < (prompt or 0) or prediction["output_tokens"] < (output or 0):
         lines.append("That is less than you asked for: --context or the model's own limit allows no more.")
     if shared := answer.get("shared_prefill"):

@@ -151,7 +151,7 @@ class Conversation:
             elif text := unquoted(typed):
                 self._ask(text)
         except MeshinferError as error:
-            show_error(error, self._home, verbose=self._verbose)
+            show_error(error, self._home, verbose=self._verbose, offers_verbose=True)
         return True
 
     def words_after(self, words: list[str]) -> Iterable[str]:
@@ -246,9 +246,9 @@ class Conversation:
         possible = min(tokens, usable_context(dials.url, dials.api_key, dials.model) or tokens)
         try:
             reserve(dials, possible, 1)
-        except (BadInput, NoRoom) as error:
-            said = re.sub(r"--context(,? or --concurrency)?", "num_ctx", str(error))
-            raise BadInput(said.rstrip(".")) from error
+        except (BadInput, NoRoom) as error:  # their remedies name options of the command line
+            do = error.do if error.reason in {"busy", "pinned", "node_away"} else "choose a smaller num_ctx"
+            raise BadInput(error.summary, do=do) from error
         return str(tokens) if possible == tokens else f"{possible}, the longest context of {dials.model} on this mesh"
 
     def _set_option(self, name: str, value: Any) -> None:

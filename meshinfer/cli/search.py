@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -10,20 +9,14 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.model_fit import THIS_MACHINE, Rooms, estimated_fit, rooms_of
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption
-from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
-from meshinfer.system.memory import available_bytes
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-# As in the page's catalogue. These cover a short conversation's KV cache and the activations.
-_MEMORY_PER_FILE_BYTE = 1.1
-_WORKING_BYTES = 128 * 2**20
 _NAMED_NODES = 3
-_THIS_MACHINE = "this machine"
 _SEPARATE_HEAD = "only an MTP head: name it as --draft of its model"
 _NEEDS_VLM = "needs mlx-vlm"
 _NEEDS_LLAMA = "needs llama.cpp"
@@ -48,9 +41,9 @@ def search(
     wanted = search_words(" ".join(words))
     if not any(char.isalnum() for word in wanted for char in word):
         raise BadInput("there is nothing to search for", expected="parts of a name, such as `qwen3.5 9b`")
-    rooms = _rooms(api, home, api_key)
+    rooms = rooms_of(api, home, api_key)
     listed = [known for known in ALL_KNOWN if has_words(wanted, f"{known.alias} {known.model_id} {known.about}")]
-    forms = chosen_forms(None if _THIS_MACHINE in rooms else agent_url(api, home), api_key, home) if listed else {}
+    forms = chosen_forms(None if THIS_MACHINE in rooms else agent_url(api, home), api_key, home) if listed else {}
     rows = {
         str(each.model_id): _row(each.model_id, each.size_bytes, rooms, alias=each.alias, about=each.about)
         for each in (forms.get(known.alias, known) for known in listed)
@@ -76,39 +69,18 @@ def search(
         err.print(f"No model has {printable(' '.join(wanted))!r} in its name.", markup=False)
     else:
         out.print(_table(found), crop=False)
-        alone = "No agent runs, so only this machine's free memory is counted. " if _THIS_MACHINE in rooms else ""
+        alone = "No agent runs, so only this machine's free memory is counted. " if THIS_MACHINE in rooms else ""
         err.print(f"{alone}`meshinfer plan MODEL` shows the exact fit and the speed.", style="dim", soft_wrap=True)
 
 
-def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[str, int]]:
-    """Each node's name and memory for a model, by node id. Without an agent, this machine is the only node."""
-    settings = settings_of(home)
-    try:
-        nodes: dict[str, Any] = get(agent_url(api, home), api_key, "/topology")["nodes"]
-    except NoAgent:
-        if api:
-            raise
-        offered = settings.memory_limit_bytes or int(available_bytes() * (1 - settings.memory_reserve))
-        nodes = {_THIS_MACHINE: {"name": _THIS_MACHINE, "memory_bytes": offered, "leaving": False}}
-    return {
-        node_id: (node["name"], max(0, node["memory_bytes"] - settings.runner_overhead_bytes))
-        for node_id, node in nodes.items()
-        if not (node["leaving"] or node.get("paused"))
-    }
-
-
-def _row(model_id: str, size_bytes: int, rooms: dict[str, tuple[str, int]], **facts: str) -> dict[str, Any]:
+def _row(model_id: str, size_bytes: int, rooms: Rooms, **facts: str) -> dict[str, Any]:
     """A result, with the fewest nodes that hold it. `fits` is None if it has no known size or cannot run."""
     row: dict[str, Any] = {"id": model_id, "alias": "", "about": "", "problem": "", **facts}
     row |= {"size_bytes": size_bytes or None, "downloads": None, "gated": False, "quantisations": []}
     if row["problem"] or not size_bytes:
         return row | {"fits": None, "nodes": [], "missing_bytes": 0}
-    missing, names = int(size_bytes * _MEMORY_PER_FILE_BYTE) + _WORKING_BYTES, list[str]()
-    for name, room in sorted(rooms.values(), key=lambda node: (-node[1], node[0])):
-        if missing > 0:
-            names.append(name)
-            missing -= room
-    return row | {"fits": missing <= 0, "nodes": names if missing <= 0 else [], "missing_bytes": max(0, missing)}
+    names, missing = estimated_fit(size_bytes, rooms)
+    return row | {"fits": not missing, "nodes": names, "missing_bytes": missing}
 
 
 def _table(rows: list[dict[str, Any]]) -> Table:

@@ -49,7 +49,7 @@ def drafts_advice(instance: Any, held: Collection[str] | None = None) -> str:
     if len(report["sources"]) != 1:
         return ""
     if held is None:
-        return "`meshinfer status` says what would add a drafter."
+        return "`meshinfer status --verbose` says what would add a drafter."
     model_id = instance["placement"]["model_id"]
     if not (wanted := pull_for_drafts(model_id)):
         return "For faster decode, pull a model of the same family with at most an eighth of the active weights."

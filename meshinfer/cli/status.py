@@ -9,17 +9,18 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Group, RenderableType
-from rich.padding import Padding
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.base.units import format_bytes, format_rate, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.instances import cache_tokens, is_embedder
 from meshinfer.cli.mesh_texts import (
     going_on,
+    has_one_version,
     interruption_lines,
+    loss_section,
     lost_already,
     lost_with,
     name_of,
@@ -27,10 +28,11 @@ from meshinfer.cli.mesh_texts import (
     round_trip,
     short,
     versions,
+    without_cpu_name,
 )
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import load_text, transfer_text, waiting_text
-from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
+from meshinfer.cli.terminal import Paragraph, Table, out, print_json, printable, with_home, without_details
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -56,7 +58,7 @@ def status(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """Show the nodes, their links, and which node has which layers of the loaded models."""
+    """Show the laptops, the layers and speed of the loaded models, and what the loss of each laptop would mean."""
     url = agent_url(api, home)
     topology = get(url, api_key, "/topology")
     loaded = get(url, api_key, "/instance")
@@ -70,7 +72,7 @@ def status(
         print_json({"node_id": here, "topology": topology, **loaded, **at_risk, "remarks": remarks})
         return
     extras, held = loaded.get("extra_ids", ()), list[str]()
-    if any(len((each.get("speculation") or {}).get("sources", ())) == 1 for each in instances):
+    if verbose and any(len((each.get("speculation") or {}).get("sources", ())) == 1 for each in instances):
         with suppress(MeshinferError):
             held = [each["model_id"] for each in get(url, api_key, "/models")["models"]]
     shown = mesh(
@@ -88,13 +90,14 @@ def status(
     out.print(shown, crop=False)
     lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
     for line in lost_already(lost):
-        out.print("", Text(with_home(line, home), style="red"), sep="\n")
+        out.print("", Paragraph(with_home(line, home), "red"), crop=False)
     nodes = topology["nodes"]
-    if len(nodes) > 1 and (
-        risks := [*pauses(at_risk.get("failovers", []), nodes), *lost_with(at_risk["losses"], nodes)]
-    ):
-        lines = (Text(printable(line)) for line in risks)
-        out.print("", Text("If a node is lost", style="bold"), *lines, sep="\n", crop=False)
+    risks = [
+        *pauses(at_risk.get("failovers", []), nodes, verbose=verbose),
+        *lost_with(at_risk["losses"], nodes, verbose=verbose),
+    ]
+    if len(nodes) > 1 and risks:
+        out.print(loss_section(risks), crop=False)
 
 
 def mesh(
@@ -113,28 +116,31 @@ def mesh(
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
     nodes: dict[str, Any] = topology["nodes"]
     parts: list[RenderableType] = [nodes_table(nodes, instances, here, verbose=verbose)]
-    parts += ["", versions(nodes)]
+    if verbose or not has_one_version(nodes):
+        parts += ["", versions(nodes)]
     for node_id, node in nodes.items():
         if node.get("warning"):
-            parts += ["", Text(printable(f"{name_of(node_id, nodes)}: {node['warning']}"), style="red")]
+            parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {node['warning']}", "red")]
         for fault in node.get("device_faults", ()):
             text = with_home(fault, home) if node_id == here else fault
-            parts += ["", Text(printable(f"{name_of(node_id, nodes)}: {text}"), style="yellow")]
+            parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {text}", "yellow")]
     if transfers := list(transfers_of(nodes)):
         parts += ["", *(Text(printable(line)) for line in transfers)]
-    if any(node.get("disk_use") for node in nodes.values()):
+    if verbose and any(node.get("disk_use") for node in nodes.values()):
         parts += ["", disk_table(nodes)]
-    if len(nodes) > 1:
+    if verbose and len(nodes) > 1:
         parts += ["", links_table(nodes)]
+    elif troubled := list(_troubled_links(nodes, here)):
+        parts += ["", *(Paragraph(line, "yellow") for line in troubled)]
     named = {each["node_id"]: each for each in awaited} | nodes
     for instance in instances:
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose, held=held)]
         lines = remark_lines(remarks.get(instance["instance_id"], []) if remarks else [])
         lines = [] if instance.get("from_disk") else [_EXTRA] if instance["instance_id"] in extra_ids else lines
-        parts += (Text(printable(f"  {with_home(line, home)}"), style="dim") for line in lines)
+        parts += (Paragraph(with_home(line, home), "dim", "  ") for line in lines)
     if interruptions:
-        parts += ["", *interruption_lines(interruptions, home)]
+        parts += ["", *map(Paragraph, interruption_lines(interruptions, home))]
     reported = {each["model_id"] for each in interruptions}
     for each in awaited:  # before a model's next step is known, or from an agent of an earlier release
         why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
@@ -142,8 +148,16 @@ def mesh(
         if lines := [f"{model} is waiting for {missing}." for model in each["model_ids"] if model not in reported]:
             parts += ["", *(Text(printable(line), style="yellow") for line in lines)]
     if not instances and not awaited:
-        parts += ["", Text(with_home("No model is loaded. `meshinfer run MODEL` loads one.", home), style="dim")]
+        parts += ["", Paragraph(with_home("No model is loaded. `meshinfer run MODEL` loads one.", home), "dim")]
     return Group(*parts)
+
+
+def _troubled_links(nodes: dict[str, Any], here: str) -> Iterator[str]:
+    """Links that are relayed, degraded or blocked, except those from `here`, which the table of nodes shows."""
+    for source, node in nodes.items():
+        for target, link in node["links"].items():
+            if source != here and any(link.get(flaw) for flaw in ("relay", "degraded", "blocked")):
+                yield f"{name_of(source, nodes)} → {name_of(target, nodes)}: {round_trip(link, nodes)}"
 
 
 def _as_waiting(instance: Any) -> Any:
@@ -153,17 +167,22 @@ def _as_waiting(instance: Any) -> Any:
 
 
 def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, verbose: bool = False) -> Table:
+    """Each node's memory and devices. Its link is the one from `here`."""
     from meshinfer.topology.devices import CPU_DEVICE
 
-    count = "SEATS" if verbose else "MODELS"
     systems = {node_id: system_of(node) for node_id, node in nodes.items()}
     shows_system = verbose or len(set(systems.values()) - {""}) > 1
-    table = Table("NODE", "ID", "MEMORY FREE", "ACCELERATOR", "LOAD", count, right=("MEMORY FREE", "LOAD", count))
+    links = nodes.get(here, {}).get("links", {})
+    more = ("ID", "CPU LOAD", "SEATS") if verbose else ("LINK",) if len(nodes) > 1 else ()
+    headings = ("NODE", "MEMORY FREE", "PROCESSOR", *more)
+    table = Table(*headings, right=("MEMORY FREE", "CPU LOAD", "SEATS"), folds=() if verbose else ("PROCESSOR", "LINK"))
     for node_id, node in nodes.items():
-        held = [
-            each["placement"]["model_id"] for each in instances for seat in each["seats"] if seat["node_id"] == node_id
-        ]
-        memory = f"{format_bytes(node['memory_free_bytes'])} of {format_bytes(node['memory_bytes'])}"
+        cells = {
+            "ID": short(node_id),
+            "CPU LOAD": f"{node['load']:.2f}",
+            "SEATS": str(sum(seat["node_id"] == node_id for each in instances for seat in each["seats"])),
+            "LINK": "" if node_id == here else round_trip(links.get(node_id), nodes),
+        }
         table.add_row(
             Text.assemble(
                 name_of(node_id, nodes),
@@ -171,17 +190,15 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, 
                 (" (asked)" if node_id == here else "", "dim"),
                 (" leaving" if node.get("leaving") else " paused" if node.get("paused") else "", "yellow"),
             ),
-            short(node_id),
-            memory,
-            printable(node["accelerator"]),
-            f"{node['load']:.2f}",
-            str(len(held if verbose else set(held))),
+            f"{format_bytes(node['memory_free_bytes'])} of {format_bytes(node['memory_bytes'])}",
+            (printable if verbose else without_cpu_name)(node["accelerator"]),
+            *(cells[heading] for heading in more),
         )
         for device in node.get("devices", ()):
             if verbose or device["id"] != CPU_DEVICE:
                 free = f"{format_bytes(device['memory_free_bytes'])} of {format_bytes(device['memory_bytes'])}"
                 name = f"{device['name']}{', shares the RAM' if device['shares_ram'] and device['id'] != CPU_DEVICE else ''}"
-                table.add_row(Text(f"  {printable(device['id'])}"), "", free, Text(printable(name)), "", "")
+                table.add_row(Text(f"  {printable(device['id'])}"), free, Text(printable(name)))
     return table
 
 
@@ -234,64 +251,92 @@ def layers_of(
     """A heading for the instance, and a bar for each seat that shows its layers. `held`: the models of the mesh."""
     from meshinfer.cli.speculation import drafts_advice, drafts_text
 
-    placement = instance["placement"]
-    state = instance["state"]
-    reserved = f"KV cache for {cache_tokens(placement):,} tokens"
-    reserved += f" in {placement['kv_cache']}" if placement.get("kv_cache") else ""
-    named = f", instance {instance['instance_id']} epoch {instance['epoch']}" if verbose else ""
-    encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
-    sent = "" if encoding == "exact" else f", activations as {encoding}"
-    draft = f", draft {placement['draft']}" if placement.get("draft") else ""
-    draft += ", MTP head" if placement.get("mtp") else ""
-    draft += ", vision encoder" if placement.get("vision") else ""
+    placement, state = instance["placement"], instance["state"]
     # libp2p: the usual, direct one.
     channel = "" if placement["channel"] == "libp2p" else f" over {placement['channel']} (not encrypted)"
-    about = f"{placement['strategy']}{channel}{sent}{draft}, {reserved}"
-    if is_embedder(instance):
-        about = f"embedder, inputs of up to {placement['context_tokens']:,} tokens"
+    rate = _tokens_per_second(instance, nodes) if state == "ready" and not is_embedder(instance) else 0
     heading = Text.assemble(
-        (placement["model_id"], "bold"),
+        (printable(placement["model_id"]), "bold"),
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
         (", from disk" if instance.get("from_disk") else "", "yellow"),
         "" if state in {"ready", "broken", "waiting"} else f" {load_text(instance)}",
-        (f"  {about}{named}", "dim"),
+        f", about {format_rate(rate)} tokens/s" if rate else "",
+        ("" if verbose else channel, "dim"),
     )
-    rows: list[RenderableType] = [heading]
+    rows: list[RenderableType] = [Paragraph(heading)]
+    if verbose:
+        rows.append(Paragraph(_details(instance, channel), "dim", "  "))
     if instance["error"]:
-        error = instance["error"] if verbose else without_details(instance["error"])
-        rows.append(Text(printable(f"  {error}"), style="red"))
+        rows.append(Paragraph(instance["error"] if verbose else without_details(instance["error"]), "red", "  "))
     for other in instance.get("outlived", ()):
         epoch = f" (epoch {other['epoch']})" if verbose else ""
-        text = f"  superseded placement{epoch}: finishes its responses from before a network split ended"
-        rows.append(Text(text, style="dim"))
-    table = Table(*[""] * 7)
-    last = next(index for index, seat in enumerate(instance["seats"]) if seat["end"] == placement["layer_count"])
+        text = f"superseded placement{epoch}: finishes its responses from before a network split ended"
+        rows.append(Paragraph(text, "dim", "  "))
+    table = Table(*[""] * (7 if verbose else 4))
     for index, seat in enumerate(instance["seats"]):
         is_shared = sum(other["start"] == seat["start"] for other in instance["seats"]) > 1
         style = _STATE_STYLES.get(seat["state"], "red")
-        roles = [role for role, at in (("first stage", 0), ("samples", last)) if index == at]
-        if is_embedder(instance):
-            roles = ["embedding"] if seat.get("sessions") else []
-        if index == 0 and seat.get("micro_batches"):
-            sessions, batches = seat["sessions"], seat["micro_batches"]
-            roles.append(
-                f"{sessions} session{'s' if sessions != 1 else ''} in {batches} micro-batch{'es' if batches != 1 else ''}"
-            )
+        seat_state = Text(seat["state"], style=style)
+        size = format_bytes(seat["resident_bytes"]) if seat.get("resident_bytes") else ""
+        rest: list[RenderableType] = [size if seat["state"] == "ready" else seat_state]
+        if verbose:
+            rest = [seat_state, size, printable(seat.get("runs_on", "")), Text(_roles(instance, index), style="dim")]
         table.add_row(
             f"  {name_of(seat['node_id'], nodes)}",
             bar(seat["start"], seat["end"], placement["layer_count"], style),
             f"{'part of ' if is_shared else ''}layers {seat['start']}–{seat['end'] - 1}",
-            Text(seat["state"], style=style),
-            format_bytes(seat["resident_bytes"]) if seat.get("resident_bytes") else "",
-            printable(seat.get("runs_on", "")),
-            Text(", ".join(roles), style="dim"),
+            *rest,
         )
     rows.append(table)
-    if drafts := drafts_text(instance):
-        advice = drafts_advice(instance, held)
-        rows.append(Padding.indent(Text(f"Drafts: {drafts}.\n{advice}".strip(), style="dim"), 2))
+    if verbose and (drafts := drafts_text(instance)):
+        rows.append(Paragraph(f"Drafts: {drafts}.\n{drafts_advice(instance, held)}".strip(), "dim", "  "))
     return Group(*rows)
+
+
+def _tokens_per_second(instance: Any, nodes: dict[str, Any]) -> float:
+    """The recent decode speed of one response, without draft tokens: a step of each stage, and a hop after it. 0 if unknown."""
+    stages = {seat["start"]: seat for seat in sorted(instance["seats"], key=lambda each: each.get("step_seconds", 0))}
+    ring = [stages[start] for start in sorted(stages)]
+    if not all(seat.get("step_seconds") for seat in ring):
+        return 0.0
+    seconds = 0.0
+    for seat, following in zip(ring, [*ring[1:], ring[0]], strict=True):
+        link = nodes.get(seat["node_id"], {}).get("links", {}).get(following["node_id"], {})
+        seconds += seat["step_seconds"] + (link.get("channel_rtt_us") or 2 * link.get("latency_us", 0)) / 2e6
+    return 1 / seconds
+
+
+def _details(instance: Any, channel: str) -> str:
+    placement = instance["placement"]
+    named = f"instance {instance['instance_id']} epoch {instance['epoch']}"
+    if is_embedder(instance):
+        return f"embedder, inputs of up to {placement['context_tokens']:,} tokens, {named}"
+    encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
+    kv_format = f" in {placement['kv_cache']}" if placement.get("kv_cache") else ""
+    parts = (
+        f"{placement['strategy']}{channel}",
+        encoding != "exact" and f"activations as {encoding}",
+        placement.get("draft") and f"draft {placement['draft']}",
+        placement.get("mtp") and "MTP head",
+        placement.get("vision") and "vision encoder",
+        f"KV cache for {cache_tokens(placement):,} tokens{kv_format}",
+        named,
+    )
+    return ", ".join(part for part in parts if part)
+
+
+def _roles(instance: Any, index: int) -> str:
+    """What a seat does besides computing its layers."""
+    seats, layer_count = instance["seats"], instance["placement"]["layer_count"]
+    seat, last = seats[index], next(at for at, each in enumerate(seats) if each["end"] == layer_count)
+    roles = [role for role, at in (("first stage", 0), ("samples the tokens", last)) if index == at]
+    if is_embedder(instance):
+        roles = ["embedding"] if seat.get("sessions") else []
+    if index == 0 and (batches := seat.get("micro_batches")):
+        sessions = seat["sessions"]
+        roles.append(f"{sessions} session{'s' * (sessions != 1)} in {batches} micro-batch{'es' * (batches != 1)}")
+    return ", ".join(roles)
 
 
 def bar(start: int, end: int, layer_count: int, style: str) -> Text:
@@ -305,8 +350,8 @@ def bar(start: int, end: int, layer_count: int, style: str) -> Text:
     return Text.assemble(("·" * first, "dim"), ("█" * (last - first), style), ("·" * (cells - last), "dim"))
 
 
-def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
-    """How long each model would pause without each of its nodes, and which node is prepared to take over."""
+def pauses(failovers: list[Any], nodes: dict[str, Any], *, verbose: bool = True) -> Iterator[str]:
+    """How long each model would pause without each of its nodes. `verbose` adds which node is prepared to take over."""
     for each in failovers:
         if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
             backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
@@ -314,9 +359,10 @@ def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
             seconds = each["pause_seconds"] + (disk or each).get("wait_seconds", 0)
             pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
             pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
-            pause += ", with a smaller KV cache afterwards" if each.get("shrinks_cache") else ""
+            pause += ", with a smaller KV cache afterwards" if verbose and each.get("shrinks_cache") else ""
             pause += f", then {going_on(each)}" if disk or each.get("tokens_per_second") else ""
-            yield f"without {name_of(each['node_id'], nodes)}, {pause}: {'; '.join(backups)}"
+            pause += f": {'; '.join(backups)}" if verbose else ""
+            yield f"without {name_of(each['node_id'], nodes)}, {pause}"
 
 
 def _backup_text(seat: Any, nodes: dict[str, Any]) -> str:

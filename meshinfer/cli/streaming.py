@@ -22,7 +22,8 @@ from meshinfer.cli.agent_client import events_in, get, given, instances_of, open
 from meshinfer.cli.agent_lookup import own_parameters, weights_of
 from meshinfer.cli.instances import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.progress import loading_text, waiting_text
-from meshinfer.cli.terminal import Steps, err, folded, out, printable
+from meshinfer.cli.terminal import Steps, err, out, printable
+from meshinfer.cli.word_wrap import StreamWrapper
 
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
 _PROGRESS_SECONDS = 0.5
@@ -200,41 +201,54 @@ class Page:
     response.
     """
 
-    def __init__(self, show: Callable[[str], None]) -> None:
+    def __init__(self, show: Callable[[str], None], wrapper: StreamWrapper | None = None) -> None:
         self._show = show
+        self._wrapper = wrapper
+        self._reasoning: StreamWrapper | None = None
+        """Set while the model reasons."""
         self._is_within_line = False
-        self._is_thinking = False
         self.text = ""
         """The response so far."""
 
     def think(self, reasoning: str) -> None:
         """Show the model's reasoning, dimmed. It is not part of the response, so only a terminal gets it."""
         if err.is_terminal:
-            err.print(printable(reasoning), style="dim", end="", soft_wrap=True)
-            self._is_within_line, self._is_thinking = not reasoning.endswith("\n"), True
+            if self._reasoning is None:
+                self.break_line()
+                self._reasoning = StreamWrapper(lambda: err.width)
+            _dim(self._reasoning.feed(printable(reasoning)))
+            self._is_within_line = not reasoning.endswith("\n")
 
     def write(self, text: str) -> None:
-        if self._is_thinking:
-            self._is_thinking = False
+        if self._reasoning:
             self.break_line()
+            self._reasoning = None
             err.print()
         self.text += text
-        self._show(text)
         self._is_within_line = not text.endswith("\n")
+        self._show(self._wrapper.feed(printable(text)) if self._wrapper else text)
 
     def tell(self, notice: str) -> None:
         self.break_line()
-        err.print(folded(notice, err.width), style="dim", soft_wrap=True)
+        err.print(printable(notice), style="dim", soft_wrap=True)
 
     def break_line(self) -> None:
+        if self._reasoning:
+            _dim(self._reasoning.flush())
+        if self._wrapper:
+            self._show(self._wrapper.flush())
         if self._is_within_line:
             err.print()
         self._is_within_line = False
 
 
 def terminal_page() -> Page:
-    """A page that writes the response to standard output."""
-    return Page(_write)
+    """A page that writes the response to standard output. On a terminal, it breaks lines between words."""
+    return Page(_write, StreamWrapper(lambda: out.width) if out.is_terminal else None)
+
+
+def _dim(text: str) -> None:
+    err.print(text, style="dim", end="", soft_wrap=True, emoji=False)
 
 
 def show_answer(dials: Dials, messages: list[Message], page: Page, *, with_speed: bool = True) -> Answer:

@@ -1,12 +1,14 @@
 """Output of all commands: results on standard output, everything else on standard error.
 
+On a terminal, text breaks between words. Results that are printed with `soft_wrap` do not, so that they can be copied.
+
 Errors are adapted for display in two ways:
 
 - Each command in backticks gets the user's `--home` option, so that it can be pasted; other packages do not know how the
   home was chosen. Commands for other machines stay unchanged. The words after them identify them:
   "`meshinfer models pull x` on a node", "the code that `meshinfer invite` prints there".
-- Seats, epochs and instance ids are hidden unless `--verbose` is given. Errors between nodes contain them because logs
-  need them, and such an error can reach a user through any command, also from a node of another version.
+- Only `--verbose` shows an error's whole text instead of its summary, and seats, epochs and instance ids. Errors between
+  nodes contain those because logs need them. One without a summary can reach a user, also from a node of another version.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ import json
 import os
 import re
 import sys
-import textwrap
 from collections.abc import Collection, Sequence
 from itertools import accumulate
 from pathlib import Path
@@ -26,9 +27,11 @@ import typer
 from rich.console import Console, ConsoleDimensions, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.measure import Measurement
 from rich.padding import Padding
+from rich.styled import Styled
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.cli.word_wrap import broken
 from meshinfer.config import default_home
 from meshinfer.system.terminal import command_line, enable_escapes, is_terminal, keeps_unicode
 from meshinfer.system.terminal import use_any_encoding as use_any_encoding  # noqa: PLC0414 - a released name
@@ -62,6 +65,23 @@ _WORDINGS = tuple(
 )
 
 
+class Paragraph:
+    """Text that breaks between words. Commands in backticks and paths stay whole. Print with `crop=False`.
+
+    `label` stands before the first line, and the others are indented as far.
+    """
+
+    def __init__(self, text: str | Text, style: str = "", label: str | Text = "") -> None:
+        self._text = text if isinstance(text, Text) else Text(printable(text), style=style)
+        self._label = Text.assemble(label)
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        text, indent = self._text.copy(), self._label.cell_len
+        text.plain = broken(text.plain, max(options.max_width - indent, _FOLDED_COLUMNS))
+        for index, line in enumerate(text.split(allow_blank=True)):
+            yield from Text.assemble(" " * indent if index else self._label, line).render(console, end="\n")
+
+
 class _Output(Console):
     """Standard output or standard error.
 
@@ -79,6 +99,16 @@ class _Output(Console):
             color_system="standard" if forces_color else "auto",
             legacy_windows=not enable_escapes(sys.stderr if stderr else sys.stdout),
         )
+
+    def print(self, *objects: Any, **options: Any) -> None:
+        is_prose = self.is_terminal and "end" not in options and (self.stderr or not options.get("soft_wrap"))
+        if is_prose and len(objects) == 1 and isinstance(text := objects[0], str | Text):
+            objects, options = (Paragraph(Text.assemble(text)),), options | {"crop": False}
+        super().print(*objects, **options)
+
+    def print_command(self, command: str) -> None:
+        """Print a line that is meant to be copied, without line breaks."""
+        super().print(Text(command), soft_wrap=True)
 
     @property
     def is_terminal(self) -> bool:
@@ -108,11 +138,15 @@ class Table(rich.table.Table):
     """Rows under headings. On a narrow terminal only the columns in `folds` are folded.
 
     Names, ids and figures stay whole, so that they can be searched and copied. Columns that do not fit continue below
-    their row, with their headings. Print with `crop=False`.
+    their row, with their headings. With `lifts_names`, the first column gives way before that: its cells get lines of
+    their own, as in `df`. Print with `crop=False`.
     """
 
-    def __init__(self, *headings: str, right: Collection[str] = (), folds: Collection[str] = ()) -> None:
+    def __init__(
+        self, *headings: str, right: Collection[str] = (), folds: Collection[str] = (), lifts_names: bool = False
+    ) -> None:
         super().__init__(box=None, pad_edge=False, show_header=any(headings))
+        self._lifts_names = lifts_names
         for heading in headings:
             self.add_column(
                 heading, justify="right" if heading in right else "left", no_wrap=heading not in folds, min_width=0
@@ -122,8 +156,10 @@ class Table(rich.table.Table):
         super().add_row(*cells, style=style, end_section=end_section)
         options = out.options.update_width(_UNFOLDED_COLUMNS)
         for column, cell in zip(self.columns, cells, strict=False):
-            width = max(Measurement.get(out, options, each or "").maximum for each in (column.header, cell))
-            column.min_width = max(column.min_width or 0, width if column.no_wrap else min(width, _FOLDED_COLUMNS))
+            for each in (column.header, cell):
+                word, whole = Measurement.get(out, options, each or "")
+                width = whole if column.no_wrap else min(whole, max(word, _FOLDED_COLUMNS))
+                column.min_width = max(column.min_width or 0, width)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         ends = accumulate((column.min_width or 0) + len(_GAP) for column in self.columns)
@@ -132,12 +168,34 @@ class Table(rich.table.Table):
             yield from super().__rich_console__(console, options)
             return
         rows = zip(*(column.cells for column in self.columns), strict=True)
+        if self._lifts_names:
+            yield from self._below_names(list(rows), console, options)
+            return
         if self.show_header:
             yield self._aligned([column.header for column in self.columns[:count]], "bold")
         for row, cells in zip(self.rows, rows, strict=True):
             yield self._aligned(cells[:count], row.style)
             if lines := self._continued(cells, count, options.max_width - _INDENT):
                 yield Padding.indent(Group(*lines), _INDENT)
+
+    def _below_names(
+        self, rows: Sequence[Sequence[RenderableType]], console: Console, options: ConsoleOptions
+    ) -> RenderResult:
+        first, *others = self.columns
+        blank = " " * len(str(first.header))
+        for index, (name, *cells) in enumerate([[column.header for column in self.columns], *rows]):
+            if index:
+                yield Paragraph(name if isinstance(name, Text) else str(name))
+            label = Text(blank if index else str(first.header))
+            *fixed, last = (cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells)
+            for column, cell in zip(others, fixed, strict=False):
+                space = " " * ((column.min_width or 0) - cell.cell_len)
+                label = Text.assemble(label, _GAP, *((space, cell) if column.justify == "right" else (cell, space)))
+            if label.cell_len + len(_GAP) + _FOLDED_COLUMNS <= options.max_width:
+                line = Paragraph(last, label=label + _GAP)
+            else:
+                line = Group(Paragraph(label), Paragraph(last, label=blank + _GAP))
+            yield from console.render(line if index else Styled(line, "bold"), options)
 
     def _aligned(self, cells: Sequence[RenderableType], style: Any) -> rich.table.Table:
         line = rich.table.Table(box=None, pad_edge=False, show_header=False)
@@ -173,9 +231,7 @@ def printable(text: str) -> str:
 
 def folded(text: str, width: int, indent: int = 0) -> str:
     """Printable `text` in lines that start at column `indent`. Paths and commands in backticks stay whole, for copying."""
-    wrapper = textwrap.TextWrapper(max(width - indent, _FOLDED_COLUMNS), break_long_words=False, break_on_hyphens=False)
-    joined = re.sub(r"`[^`]+`", lambda command: command[0].replace(" ", "\0"), printable(text))
-    return "\n".join(map(wrapper.fill, joined.split("\n"))).replace("\n", "\n" + " " * indent).replace("\0", " ")
+    return broken(printable(text), max(width - indent, _FOLDED_COLUMNS)).replace("\n", "\n" + " " * indent)
 
 
 class Steps:
@@ -203,17 +259,22 @@ class Steps:
         self._line.stop()
 
 
-def show_error(error: MeshinferError, home: Path | None, *, verbose: bool = False) -> None:
-    """Show an error. `home` is the value of `--home`. Lines are not folded, so that commands in them can be copied."""
+def show_error(
+    error: MeshinferError, home: Path | None, *, verbose: bool = False, offers_verbose: bool = False
+) -> None:
+    """Show an error. `home` is the value of `--home`. If the command `offers_verbose`, the summary is the default."""
+    is_short = offers_verbose and not verbose and error.summary != error.what
+    what, expected, do = error.summary if is_short else error.what, error.expected, error.do
     if not verbose and not isinstance(error, BadInput):  # which quotes the user's own text
-        what, expected, do = map(without_details, (error.what, error.expected, error.do))
-        error = MeshinferError(what, expected=expected, do=do)
-    lines = [Text.assemble(("meshinfer: ", "bold red"), printable(with_home(error.what, home)))]
-    if error.expected:
-        lines.append(Text(printable(f"Expected: {error.expected}"), style="dim"))
-    if error.do:
-        advice = with_home(f"{error.do[:1].upper()}{error.do[1:].rstrip('.')}.", home)
+        what, expected, do = map(without_details, (what, expected, do))
+    lines = [Text.assemble(("meshinfer: ", "bold red"), printable(with_home(what, home)))]
+    if expected:
+        lines.append(Text(printable(f"Expected: {expected}"), style="dim"))
+    if do and do.casefold() not in what.casefold():  # a planner's explanation contains its remedy
+        advice = with_home(f"{do[:1].upper()}{do[1:].rstrip('.')}.", home)
         lines.append(Text(printable(advice), style="bold"))
+    if is_short:
+        lines.append(Text("--verbose shows the details.", style="dim"))
     for line in lines:
         err.print(line, soft_wrap=True)
 
@@ -260,6 +321,11 @@ def show_details(context: typer.Context, verbose: bool) -> bool:
     """The callback of `--verbose`: remembers it for the handler of errors."""
     context.meta[_VERBOSE] = verbose
     return verbose
+
+
+def has_verbose(context: typer.Context) -> bool:
+    """Whether the command has the option `--verbose`."""
+    return _VERBOSE in context.meta
 
 
 def is_verbose(context: typer.Context) -> bool:

@@ -131,7 +131,7 @@ def show_started(started: Started, settings: Settings, *, as_json: bool) -> None
         print_sign_in_link(url, settings.api_key)
     out.print()
     commands = f"meshinfer status{option}, meshinfer run MODEL{option}"
-    out.print(f"Press Ctrl-C to end this node. In another terminal: {commands}", style="dim", soft_wrap=True)
+    out.print(f"Press Ctrl-C to end this node. In another terminal: {commands}", style="dim")
 
 
 class FirstModel:

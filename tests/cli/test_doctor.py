@@ -65,6 +65,21 @@ def test_a_slow_engine_is_reported_once_although_the_agent_has_warned_of_it(
     assert (done.stdout.count(slow), done.stdout.count(other)) == (1, 1)
 
 
+def test_a_single_laptop_is_fine_and_gets_advice_on_request(
+    agent: ScriptedAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(machine, "llama_devices", lambda _home: [])
+    monkeypatch.setattr("meshinfer.transport.addresses.vpn_interfaces", tuple)
+    changed = {name: {} for name in ("links", "members", "models", "instances", "warnings")} | {"nodes": {"a": NODE}}
+    agent.streams("/events", {"node_id": "a", "time": 0.0, "changed": changed}, end="")
+    command = ["doctor", "--home", str(tmp_path), "--api", agent.url]
+
+    short, long = (CliRunner().invoke(app, command + more).stdout for more in ([], ["--verbose"]))
+
+    assert "✓ nodes this is the only laptop" in " ".join(short.split())
+    assert [("multicast" in text, "libraries" in text) for text in (short, long)] == [(False, False), (True, True)]
+
+
 def test_without_an_agent_this_machine_is_checked(unused_url: str, tmp_path: Path):
     done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", unused_url, "--json"])
 
@@ -88,7 +103,7 @@ def test_a_firewalls_command_stands_unchanged_on_a_line_of_its_own(
     changed = {name: {} for name in ("members", "warnings", "models", "instances")} | {"nodes": nodes, "links": links}
     agent.streams("/events", {"node_id": "a", "time": 0.0, "changed": changed}, end="")
 
-    done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", agent.url])
+    done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", agent.url, "--verbose"])
 
     lines = [line.strip() for line in done.stdout.splitlines()]
     assert lines[lines.index("Replace it:") + 1] == command

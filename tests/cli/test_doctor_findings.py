@@ -122,8 +122,8 @@ def test_each_warning_is_kept_once_and_the_oldest_is_dropped():
 
 def test_lost_layers_are_named_with_their_remedies():
     (found,) = incomplete_models({"mine": [[3, 4], [7, 9]]})
-    assert found.text == "No live node has the files of layers 3 and 7 to 8 of mine"
-    assert all(remedy in found.do for remedy in ("pull mine --spread", "--as mine", "models rm mine"))
+    assert found.text.startswith("No live node has the files of layers 3 and 7 to 8 of mine")
+    assert all(remedy in found.text + found.do for remedy in ("pull mine --spread", "--as mine", "models rm mine"))
 
 
 def test_a_refused_lan_is_reported_only_while_it_lasts() -> None:

@@ -32,6 +32,17 @@ def test_list_without_an_agent_shows_models_that_can_be_pulled(tmp_path: Path, u
     assert "smollm2-135m" in result.stdout
 
 
+def test_list_leads_with_what_is_here_and_what_fits(tmp_path: Path, agent: ScriptedAgent):
+    agent.says("/models", {"models": [{"model_id": "their/model", "file_bytes": 2**20, "node_ids": ["a"]}]})
+    agent.says("/topology", {"nodes": {"a": {"name": "anna", "memory_bytes": 2**31, "leaving": False}}})
+
+    here, fitting, large = run(tmp_path, agent.url, "list").stdout.split("\n\n")
+
+    assert ("their/model" in here, "qwen3-0.6b" in fitting, "gpt-oss-120b" in large) == (True, True, True)
+    assert "GiB" not in large
+    assert "GiB" in run(tmp_path, agent.url, "list", "--verbose").stdout.split("\n\n")[-1]
+
+
 def test_list_does_not_promise_tools_for_models_that_are_not_here(tmp_path: Path, unused_url: str):
     """Only a model's template tells whether it calls tools."""
     rows = json.loads(run(tmp_path, unused_url, "list", "--json").stdout)

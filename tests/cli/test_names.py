@@ -78,8 +78,9 @@ def command(agent: ScriptedAgent, *words: str) -> Any:
 def test_ps_shows_loaded_models_with_their_layers(mesh: ScriptedAgent):
     heading, row = (" ".join(line.split()) for line in command(mesh, "ps").stdout.splitlines())
 
-    assert heading == "NAME SIZE PROCESSOR CONTEXT KV CACHE STATE LAYERS"
-    assert row == "tiny-2 1.0 MiB CPU 8192 1024 ready ada 0–3 → bob 4–5"
+    assert heading == "NAME SIZE PROCESSOR CONTEXT STATE LAYERS"
+    assert row == "tiny-2 1.0 MiB CPU 8192 ready ada 0–3 → bob 4–5"
+    assert command(mesh, "ps", "--verbose").stdout.split()[-2:] == ["1024", "7f7f"]
 
 
 def test_an_extra_instance_is_marked_and_unloaded_with_its_model(mesh: ScriptedAgent):
@@ -157,7 +158,7 @@ def test_ps_marks_pinned_models_and_shows_what_stop_frees(mesh: ScriptedAgent):
     mesh.says("/instance", {"instances": [loaded]})
     mesh.says("/topology", {"nodes": {"a": {"name": "ada", "accelerator": "CPU", "pinned": ["tiny-2"]}}})
 
-    assert "tiny-2 3.0 MiB CPU 8192 1024 ready, pinned" in " ".join(command(mesh, "ps").stdout.split())
+    assert "tiny-2 3.0 MiB CPU 8192 ready, pinned" in " ".join(command(mesh, "ps").stdout.split())
 
 
 def test_show_prints_the_template_unchanged(mesh: ScriptedAgent):

@@ -59,7 +59,30 @@ def planner(agent: ScriptedAgent) -> ScriptedAgent:
 
 
 def run(agent: ScriptedAgent, *arguments: str):
+    return run_briefly(agent, "--verbose", *arguments)
+
+
+def run_briefly(agent: ScriptedAgent, *arguments: str):
     return CliRunner().invoke(app, ["plan", "tiny", *arguments, "--api", agent.url], env={"COLUMNS": "120"})
+
+
+def test_a_plan_has_layers_memory_and_one_speed_by_default(planner: ScriptedAgent):
+    planner.says("/instance/previews", {"previews": [{**CHOICE, "prediction": PREDICTION}, OTHER, REFUSAL]})
+
+    shown = " ".join(run_briefly(planner).stdout.split())
+
+    assert "anna 0–3 7.0 MiB 9.0 MiB ben 4–5" in shown
+    assert shown.count("21.7") == 1
+    assert not [word for word in ("Refused", "Ruled out", "Alternatives", "RUNNER", "prefill") if word in shown]
+
+
+def test_a_refusal_is_short_and_counts_the_shortest_context_as_a_request_does(planner: ScriptedAgent):
+    short = {"reason": "memory", "summary": "tiny needs 9 GiB", "remedy": "Add a laptop"}
+    planner.says("/instance/previews", {"previews": [REFUSAL | short, REFUSAL]})
+
+    assert run_briefly(planner).stdout.splitlines()[1:] == ["tiny needs 9 GiB.", "Add a laptop."]
+    assert parse_qs(urlsplit(planner.asked[-1][0]).query)["context"] == ["256"]
+    assert REFUSAL["error"] in run(planner).stdout
 
 
 def test_best_plan_comes_first_and_all_others_are_shown(planner: ScriptedAgent):
@@ -212,7 +235,7 @@ def test_error_for_an_unknown_node_lists_the_known_ones(planner: ScriptedAgent):
 def test_command_fails_if_the_model_cannot_be_placed(planner: ScriptedAgent):
     planner.says("/instance/previews", {"previews": [REFUSAL]})
 
-    result = run(planner)
+    result = run_briefly(planner)
 
     assert result.exit_code == 1
     assert "needs 9.0 GiB and has 2.0 GiB" in result.stdout

@@ -116,7 +116,7 @@ def test_offline_mode_is_respected(mesh: ScriptedAgent, monkeypatch: pytest.Monk
 
 @pytest.mark.usefixtures("hub")
 def test_without_an_agent_this_machine_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("meshinfer.cli.search.available_bytes", lambda: 8 * GIB)
+    monkeypatch.setattr("meshinfer.cli.model_fit.available_bytes", lambda: 8 * GIB)
     result = CliRunner().invoke(app, ["search", "otter 8b mlx", "--home", str(tmp_path)])
     assert "on this machine" in result.stdout
     assert "No agent runs" in result.stderr

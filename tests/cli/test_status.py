@@ -80,7 +80,7 @@ def test_an_extra_instance_is_explained():
 def test_disk_use_is_shown_by_purpose():
     use = {"model_bytes": 0, "layer_bytes": 6 * 2**30, "spare_bytes": 2**30, "cache_bytes": 2**20, "replica_bytes": 0}
 
-    text = shown(mesh({"nodes": {"idA": node("old"), "idB": {**node("ben"), "disk_use": use}}}, []))
+    text = shown(mesh({"nodes": {"idA": node("old"), "idB": {**node("ben"), "disk_use": use}}}, [], verbose=True))
 
     assert "SPARE LAYERS PREFIX CACHE REPLICAS ben · 6.00 GiB 1.00 GiB 1.0 MiB ·" in " ".join(text.split())
 
@@ -96,7 +96,7 @@ def test_leaving_node_is_marked():
 def test_versions_are_shown_and_differences_are_named():
     anna, ben = ({**node(name), "version": "0.1.0+1a2b"} for name in ("anna", "ben"))
 
-    assert "meshinfer 0.1.0+1a2b" in shown(mesh({"nodes": {"idA": anna, "idB": ben}}, []))
+    assert "meshinfer 0.1.0+1a2b" in shown(mesh({"nodes": {"idA": anna, "idB": ben}}, [], verbose=True))
     text = shown(mesh({"nodes": {"idA": anna, "idB": {**ben, "version": "0.1.0+3c4d"}, "idC": node("old")}}, []))
     assert "0.1.0+1a2b on anna; 0.1.0+3c4d on ben; unknown on old" in text
 
@@ -119,10 +119,24 @@ def test_superseded_placements_with_running_answers_are_shown():
 
 
 def test_links_are_shown_in_both_directions():
-    text = shown(mesh(MESH, []))
+    text = shown(mesh(MESH, [], verbose=True))
 
     assert "200 µs" in text
     assert "500 µs" in text
+
+
+def test_by_default_only_own_links_and_troubled_ones_are_shown():
+    assert ["200 µs" in (text := shown(mesh(MESH, [], "idA"))), "500 µs" in text] == [True, False]
+    blocked = node("ben") | {"links": {"idA": {"latency_us": 250.0, "blocked": True}}}
+    assert "ben → anna: 500 µs, blocked" in shown(mesh({"nodes": MESH["nodes"] | {"idB": blocked}}, [], "idA"))
+
+
+def test_the_speed_counts_each_stage_and_each_hop():
+    first, second = (seat(*each) | {"step_seconds": 0.04} for each in (("idA", 0, 3), ("idB", 3, 6)))
+    slow = {"nodes": {"idA": node("anna", idB=10_000.0), "idB": node("ben", idA=10_000.0)}}
+
+    assert "ready, about 10 tokens/s" in shown(mesh(slow, [instance("ready", first, second)]))
+    assert "tokens/s" not in shown(mesh(slow, [instance("ready", first, seat("idB", 3, 6))]))
 
 
 def test_unannounced_seat_is_shown_as_missing():
@@ -162,18 +176,17 @@ def test_only_unusual_channels_are_named():
     usual = instance("ready", seat("idA", 0, 6))
     ring = {**usual, "placement": {**usual["placement"], "channel": "mlx-ring"}}
 
-    assert "pipeline, KV cache for 2,048 tokens" in shown(mesh(MESH, [usual]))
-    assert "pipeline over mlx-ring (not encrypted), KV cache for 2,048 tokens" in shown(mesh(MESH, [ring]))
+    assert "pipeline, KV cache for 2,048 tokens" in shown(mesh(MESH, [usual], verbose=True))
+    assert "ready over mlx-ring (not encrypted)" in shown(mesh(MESH, [ring]))
 
 
-def test_models_are_counted_per_node_and_seats_on_request():
+def test_seats_are_counted_per_node_on_request():
     twice = [instance("ready", seat("idA", 0, 6))] * 2
 
-    assert list(nodes_table(MESH["nodes"], twice).columns[-1].cells) == ["1", "0"]
     assert list(nodes_table(MESH["nodes"], twice, verbose=True).columns[-1].cells) == ["2", "0"]
 
 
-@pytest.mark.parametrize("word", ["seat", "epoch", "instance"])
+@pytest.mark.parametrize("word", ["seat", "epoch", "instance", "samples", "kv cache", "cpu load"])
 def test_internal_terms_appear_only_with_verbose(word: str):
     broken = {**instance("broken", seat("idA", 0, 6)), "error": "seat 1 is lost", "outlived": [{"epoch": 3}]}
 
@@ -191,10 +204,10 @@ def test_what_would_be_lost_with_a_node_is_told_once():
         "b": {"models": [], "layers": {}, "instances": [large]},
     }
     assert lost_with(losses, {"a": node("anna"), "b": node("ben")}) == [
-        "anna has the only copy of layers 0 to 3 and 7 of rare",
-        "anna has the only copy of layer 2 of tiny",
-        "large could not be placed again without anna: it needs 9 GiB, and 8 GiB would be free",
-        "large could not be placed again without ben: it needs 9 GiB, and 8 GiB would be free",
+        "without anna, rare stops: anna has the only copy of layers 0 to 3 and 7",
+        "without anna, large stops: it needs 9 GiB, and 8 GiB would be free",
+        "without anna, tiny cannot run: anna has the only copy of layer 2",
+        "without ben, large stops: it needs 9 GiB, and 8 GiB would be free",
     ]
 
 
@@ -214,16 +227,16 @@ def test_a_loss_is_said_to_mean_the_disk_or_a_wait():
 
 def test_a_draft_model_is_shown():
     loaded = instance("ready", seat("idA", 0, 3), seat("idB", 3, 6))
-    assert "draft" not in shown(mesh(MESH, [loaded]))
+    assert "draft" not in shown(mesh(MESH, [loaded], verbose=True))
     loaded["placement"]["draft"] = "owner/small"
-    assert "draft owner/small" in shown(mesh(MESH, [loaded]))
+    assert "draft owner/small" in shown(mesh(MESH, [loaded], verbose=True))
 
 
 def test_encoding_of_activations_is_shown_unless_it_is_exact():
     loaded = instance("ready", seat("idA", 0, 3), seat("idB", 3, 6))
-    assert "activations" not in shown(mesh(MESH, [loaded]))
+    assert "activations" not in shown(mesh(MESH, [loaded], verbose=True))
     placement = {**loaded["placement"], "activations": "int8"}
-    assert "activations as int8" in shown(mesh(MESH, [{**loaded, "placement": placement}]))
+    assert "activations as int8" in shown(mesh(MESH, [{**loaded, "placement": placement}], verbose=True))
 
 
 def test_gpus_are_listed_under_their_node():

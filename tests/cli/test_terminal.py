@@ -1,13 +1,16 @@
 """Output for pipes, logs and all kinds of terminals."""
 
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 from rich.console import Console
 
-from meshinfer.cli.terminal import Table, folded
+from meshinfer.base.errors import NoRoom
+from meshinfer.cli.streaming import terminal_page
+from meshinfer.cli.terminal import Table, folded, show_error
 
 ROWS = """
 import sys
@@ -39,7 +42,7 @@ def run(**variables: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def on_terminal(**variables: str) -> str:
+def on_terminal(program: str = ROWS, **variables: str) -> str:
     """What a terminal with 80 columns receives."""
     import pty
 
@@ -47,7 +50,7 @@ def on_terminal(**variables: str) -> str:
     environment = {name: value for name, value in os.environ.items() if name not in {"NO_COLOR", "FORCE_COLOR"}}
     environment |= {"TERM": "xterm", "COLUMNS": "80", **variables}
     process = subprocess.Popen(
-        [sys.executable, "-c", ROWS], stdin=theirs, stdout=theirs, stderr=theirs, env=environment
+        [sys.executable, "-c", program], stdin=theirs, stdout=theirs, stderr=theirs, env=environment
     )
     os.close(theirs)
     received = b""
@@ -111,3 +114,56 @@ def test_folding_keeps_commands_whole():
     text = folded("The engine is missing. Run `meshinfer engine install` there.", 40, 2)
 
     assert text == "The engine is missing. Run\n  `meshinfer engine install` there."
+
+
+def test_long_names_get_a_line_of_their_own_and_the_rest_stays_a_table():
+    table = Table("NAME", "STATE", "LAYERS", folds=("LAYERS",), lifts_names=True)
+    table.add_row("x" * 70, "ready", "a 0–9")
+    console = Console(width=80, color_system=None)
+    with console.capture() as capture:
+        console.print(table, crop=False)
+
+    assert capture.get().splitlines() == ["NAME  STATE  LAYERS", "x" * 70, "      ready  a 0–9"]
+
+
+@pytest.mark.posix("needs a pseudo-terminal")
+def test_answers_reasoning_errors_and_warnings_break_between_words():
+    program = """
+from meshinfer.base.errors import NoRoom
+from meshinfer.cli.streaming import terminal_page
+from meshinfer.cli.terminal import show_error, warn
+text, page = "an intricate matter " * 9 + "indeed", terminal_page()
+for show in (page.think, page.write):
+    for start in range(0, len(text), 3):
+        show(text[start : start + 3])
+page.tell(text)
+warn(text)
+show_error(NoRoom(text), None)
+"""
+    lines = re.sub(r"\x1b\[\d*m", "", on_terminal(program, NO_COLOR="1")).replace("meshinfer:", "").splitlines()
+
+    assert max(map(len, lines)) <= 80
+    assert " ".join(lines).split() == ("an intricate matter " * 9 + "indeed").split() * 5
+
+
+def test_a_piped_answer_is_unchanged(capsys: pytest.CaptureFixture[str]):
+    text = "word  " * 5000
+    terminal_page().write(text)
+
+    assert capsys.readouterr().out == text
+
+
+@pytest.mark.parametrize(
+    ("options", "shown"),
+    [
+        ({"offers_verbose": True}, "it is too large\nAdd a laptop.\n--verbose shows the details."),
+        ({"offers_verbose": True, "verbose": True}, "its runners need 85 MiB\nAdd a laptop."),
+        ({}, "its runners need 85 MiB\nAdd a laptop."),
+    ],
+)
+def test_an_error_is_short_if_verbose_would_show_the_rest(
+    capsys: pytest.CaptureFixture[str], options: dict[str, bool], shown: str
+):
+    show_error(NoRoom("its runners need 85 MiB", summary="it is too large", do="add a laptop"), None, **options)
+
+    assert capsys.readouterr().err == f"meshinfer: {shown}\n"

@@ -56,7 +56,7 @@ def test_the_last_stage_fetches_the_head_also_after_a_failover(tmp_path: Path):
         first = chat(mesh, "beta")
         assert first["nodes"] == list(NAMES)
         assert first["draft_tokens"]["proposed_by_mtp"] > 0 < first["draft_tokens"]["accepted"]
-        assert "MTP head" in meshinfer("status", home=tmp_path / "beta").stdout
+        assert "MTP head" in meshinfer("status", "-v", home=tmp_path / "beta").stdout
         mesh.agents["gamma"].kill()
         second = chat(mesh, "beta")
         assert second["choices"] == first["choices"]

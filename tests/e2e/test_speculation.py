@@ -40,8 +40,10 @@ def test_every_node_shows_the_drafts_that_bench_measures(tmp_path: Path) -> None
         (row,) = json.loads(measured)["prompts"]
         assert row["texts_equal"]
         assert 0 < row["accepted"] <= row["proposed"]
-        wait_until(lambda: all("DRAFTS" in run(node, "ps") for node in LAYERS), SETTLE_SECONDS, "both have a report")
-        assert all("Drafts: MTP head" in run(node, "status") for node in LAYERS)
+        wait_until(
+            lambda: all("DRAFTS" in run(node, "ps", "-v") for node in LAYERS), SETTLE_SECONDS, "both have a report"
+        )
+        assert all("Drafts: MTP head" in run(node, "status", "-v") for node in LAYERS)
 
         wait_until(lambda: min(map(accepted_at, LAYERS)) >= row["accepted"], SETTLE_SECONDS, "both have the counts")
-        assert all("% accepted)" in run(node, command) for node in LAYERS for command in ("ps", "status"))
+        assert all("% accepted)" in run(node, command, "-v") for node in LAYERS for command in ("ps", "status"))

@@ -208,5 +208,5 @@ def placement_named(agent: Agent, model: str, placement_id: str) -> Placement:
         return next(iter(found.values()))
     raise BadInput(
         f"{len(found) or 'no'} placements of {model} have an id that begins with {placement_id}",
-        do=f"`meshinfer plan {model}` shows the ids; the agent that was asked for them knows them until it ends",
+        do=f"`meshinfer plan {model} -v` shows the ids; the agent that was asked for them knows them until it ends",
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,12 +17,14 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.cli.agent_client import NoAgent, events_in, get, open_stream
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, home_or_default
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, folded, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 _MARKS = {"good": ("✓", "green"), "notice": ("!", "yellow"), "bad": ("✗", "red")}
+_ALWAYS_SHOWN = {"engine", "llama.cpp", "agent", "node", "nodes"}
+"""What users want to read even if it is fine. The other checks that have passed share a line."""
 
 
 def doctor(
@@ -38,6 +40,7 @@ def doctor(
             "Takes a minute or two, and downloads nothing.",
         ),
     ] = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Diagnose problems on this machine and in the mesh, and suggest fixes. Exit code 1 if something does not work."""
     if self_test:
@@ -51,7 +54,7 @@ def doctor(
     if as_json:
         print_json([asdict(one) for one in found])
     else:
-        _show(found, home)
+        _show(found, home, verbose=verbose)
     if any(one.state == "bad" for one in found):
         raise typer.Exit(1)
 
@@ -141,7 +144,17 @@ def first_event(url: str, api_key: str) -> Any:
     raise ProtocolError(f"{url} did not report the state of the mesh", expected="a meshinfer agent", do="check --api")
 
 
-def _show(found: list[Finding], home: Path | None) -> None:
+def _condensed(found: list[Finding]) -> list[Finding]:
+    """Problems come last, where they are seen. A single laptop needs no advice on finding others."""
+    good, problems = [one for one in found if one.state == "good"], [one for one in found if one.state != "good"]
+    passed = dict.fromkeys(one.about for one in good if one.about not in _ALWAYS_SHOWN)
+    shown = [replace(one, do="") if one.about == "nodes" else one for one in good if one.about in _ALWAYS_SHOWN]
+    return [*([Finding("checked", ", ".join(passed))] if passed else []), *shown, *problems]
+
+
+def _show(found: list[Finding], home: Path | None, *, verbose: bool) -> None:
+    if not verbose:
+        found = _condensed(found)
     width = max(len(one.about) for one in found)
     for one in found:
         mark, style = _MARKS[one.state]

@@ -7,7 +7,8 @@ from typing import Any
 
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.mesh_texts import lost_already, name_of, round_trip, versions
+from meshinfer.cli.mesh_texts import SAME_VERSION, name_of, removal, round_trip, version_text, without_cpu_name
+from meshinfer.planning.preview_texts import layers_lost
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
 from meshinfer.system.local_network import BLOCKED, NO_PATH, REFUSED
 from meshinfer.wire.roster import REMOVED
@@ -36,8 +37,7 @@ def findings(
     if len(nodes) > 1 or not (sections["members"] or sections.get("interruptions")):  # else it is known why it is alone
         found += _nodes(here, nodes, sections["links"], tuple(tunnels))
     if len({node["version"] for node in nodes.values()}) > 1:
-        text, _, do = versions(nodes).plain.partition(". ")
-        found.append(Finding("versions", text, do, "notice"))
+        found.append(Finding("versions", version_text(nodes), SAME_VERSION, "notice"))
     for node_id, member in sections["members"].items():
         if member["state"] in _AWAY:
             name = member["name"] or name_of(node_id, nodes)
@@ -73,8 +73,10 @@ def findings(
 
 def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
     """The models of which no live node has some layers."""
-    told = (line.partition(". ") for line in lost_already(lost_layers))
-    return [Finding("models", text, do, "notice") for text, _, do in told]
+    return [
+        Finding("models", layers_lost(model_id, ranges).removesuffix("."), removal(model_id), "notice")
+        for model_id, ranges in lost_layers.items()
+    ]
 
 
 def returned_members(members: Iterable[Mapping[str, Any]]) -> list[Finding]:
@@ -112,7 +114,7 @@ def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:
         return Finding("agent", "the agent is leaving the mesh", "start it again with `meshinfer up`", "notice")
     if own.get("paused"):
         return Finding("agent", f"{own['name']} is paused", "`meshinfer resume` lets it take layers again", "notice")
-    text = f"{own['name']} runs, with {format_bytes(own['memory_bytes'])} for models on {own['accelerator']}"
+    text = f"{own['name']} runs, with {format_bytes(own['memory_bytes'])} for models on {without_cpu_name(own['accelerator'])}"
     if own["version"] != installed:
         do = "start it again: `meshinfer restart`, or Ctrl-C in its terminal and `meshinfer up`"
         return Finding("agent", f"{text}, as version {own['version']}; {installed} is installed", do, "notice")
@@ -138,7 +140,9 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
     )
     if tunnels:
         do = f"if others run in this network, switch off the VPN ({', '.join(tunnels)}): many block it. Or {do}"
-    return [Finding("nodes", "this node sees no other", do, "notice")]
+        return [Finding("nodes", "this node sees no other", do, "notice")]
+    text = "this is the only laptop; if another one should be here, `meshinfer doctor --verbose` says what to try"
+    return [Finding("nodes", text, do)]
 
 
 def _models(sections: Mapping[str, Any]) -> list[Finding]:

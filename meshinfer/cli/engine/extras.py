@@ -44,16 +44,20 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
     try:
         return action()
     except MeshinferError as error:
-        # By its text, because the error may have come from another process, or be a planner's refusal.
-        needed = (name for name in EXTRA_NAMES if f"`{install_command(name)}" in str(error))
+        needed = (name for name in EXTRA_NAMES if _advises(error, install_command(name)))
         extra = next((name for name in needed if name not in installed_extras()), None)
         if extra is None or not _can_ask():
             raise
-        err.print(printable(error.what.partition(". Run `")[0]) + ".", soft_wrap=True)
+        err.print(printable(error.summary.removesuffix(".")) + ".", soft_wrap=True)
         if not typer.confirm(f"Install {EXTRA_NAMES[extra]} now?", default=True, err=True):
             raise
     add_extra(extra, home, api_key)
     return action()
+
+
+def _advises(error: MeshinferError, command: str) -> bool:
+    # Agents of earlier releases, and refusals for a missing engine, have the command only in their text.
+    return error.command == command if error.command else f"`{command}`" in str(error)
 
 
 def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:

@@ -157,4 +157,4 @@ def _tell_done(home: Path, mesh: OwnMesh, address: str) -> None:
         err.print(f"{address} has all files. `meshinfer invite` shows the code with which it joins.")
         return
     err.print(f"{address} has all files. It joins with:")
-    err.print(Text(f"meshinfer join {format_invitation(mesh.code.reveal(), own_addresses(home))}"), soft_wrap=True)
+    err.print_command(f"meshinfer join {format_invitation(mesh.code.reveal(), own_addresses(home))}")
