@@ -177,8 +177,11 @@ def test_no_model_is_evicted_only_for_a_larger_pool() -> None:
 def test_a_refusal_counts_the_memory_of_idle_models_as_free() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ask(cluster, cluster.nodes[0], A)
-        with pytest.raises(NoRoom, match=r"the mesh has 40\.0 MiB free"):
+        with pytest.raises(NoRoom, match=r"the mesh has 40\.0 MiB free") as caught:
             await ask(cluster, cluster.nodes[0], LARGE)
+        assert (caught.value.reason, str(caught.value).count("add a laptop")) == ("memory", 1)
+        assert caught.value.summary.endswith("of memory, and the mesh has 40.0 MiB free")
+        assert caught.value.do.endswith("or add a laptop")
         assert loaded(cluster.nodes[0]) == {A}
 
     simulate(cluster_of(), scenario, 1)

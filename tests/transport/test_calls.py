@@ -206,12 +206,13 @@ async def test_errors_of_another_node_contain_no_control_characters(nursery):
     ours, theirs = streams()
     line = CallLine(PEER, ours)
     nursery.start_soon(line.run)
-    said = CallError("code of tomorrow", "\x1b[2J\x07cleared\n", "a\u202eb", "\r")
+    said = CallError("code of tomorrow", "\x1b[2J\x07cleared\n", "a\u202eb", "\r", "disk", "ben\x07", "full\n")
     nursery.start_soon(theirs.write, encode_frame(FAILURE, 1, encode(said)))
     with pytest.raises(MeshinferError) as caught:
         await line.call("method", b"")
     assert caught.value.code == "internal"
     assert str(caught.value).isprintable()
+    assert caught.value.facts == {"reason": "disk", "node": "ben ", "summary": "full "}
     nursery.cancel_scope.cancel()
 
 

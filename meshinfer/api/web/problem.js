@@ -56,6 +56,13 @@ function ended(text) {
   return /[.?]$/.test(text) ? text : `${text}.`;
 }
 
+/** For a text without fields, such as a warning of the log: its first clause, and the first command that it marks as code. */
+function fieldsOfText(text) {
+  const [summary] = text.trim().split(/; |(?<=[.?])\s+(?=[A-Z`])|\n/);
+  const command = text.split("`").find((part, index) => index % 2 === 1 && part.startsWith("meshinfer "));
+  return { summary, command };
+}
+
 /**
  * `error`: `{message, code}`, and `{reason, node, summary, command}` unless an earlier release has stored it (api/errors.py).
  * `sentence` and `fix` replace those that follow from it; a fix is `{label, href}`, `{label, act}` or `{copy}` with a command,
@@ -63,9 +70,10 @@ function ended(text) {
  */
 export function Problem({ error, model, sentence, fix, retry, role = "alert", children }) {
   if (!error) return null;
-  const { message, reason, node, summary, command } = error;
+  const { message, reason, node } = error;
+  const { summary, command } = error.summary ? error : fieldsOfText(message);
   const [words, usualFix] = known(error);
-  const shown = sentence ?? words?.(model ? shortModel(model) : "this model", node) ?? ended((summary || message).trim());
+  const shown = sentence ?? words?.(model ? shortModel(model) : "this model", node) ?? ended(summary);
   const chosen = fix ?? usualFix ?? (retry ? { label: "Try again", act: retry } : command ? { copy: command } : DOCTOR);
   const hasMore = shown.replace(/\.$/, "") !== message.replace(/\.$/, "");
   return html`<div class="problem" role=${role}>

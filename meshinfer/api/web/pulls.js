@@ -92,11 +92,12 @@ function Progress({ pull, node, onCancel, stop = "Cancel" }) {
   const share = total ? (pull.progress ?? Math.min(0.99, done / total)) : null;
   const step = (phase === "downloading" && !total ? null : PHASES[phase]) ?? (pull.step || "Starting …");
   const pace = rate > 0 && total > done && `${bytes(rate)}/s, ${seconds((total - done) / rate)} left`;
-  const parts = [step[0].toUpperCase() + step.slice(1), total && percent(share), total > done && `${bytes(done)} of ${bytes(total)}`, pace];
+  const title = `${step[0].toUpperCase()}${step.slice(1)}${node ? ` on ${node}` : ""}`;
+  const figures = [total && percent(share), total > done && `${bytes(done)} of ${bytes(total)}`, pace].filter(Boolean);
   return html`<div class="transfer">
     <progress value=${share} aria-label=${pull.step || "Progress"} />
     <div class="row">
-      <span class="grow">${node && `${node}: `}${parts.filter(Boolean).join(" · ")}</span>
+      <span class="grow">${title}${total > 0 && `: ${figures.join(" · ")}`}</span>
       <button type="button" class="quiet" onClick=${onCancel}>${stop}</button>
     </div>
   </div>`;

@@ -177,7 +177,8 @@ async def test_errors_have_one_shape(tmp_path: Path, method: str, path: str, sta
     async with running(tmp_path) as server:
         answer = await server.http(method, path)
     assert answer.status_code == status
-    assert set(answer.json()["error"]) == {"message", "type", "param", "code"}
+    own = {"reason", "node", "summary", "remedy", "command"}
+    assert set(answer.json()["error"]) == {"message", "type", "param", "code", *own}
     assert len(answer.headers["x-request-id"]) == 32
 
 

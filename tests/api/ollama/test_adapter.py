@@ -231,7 +231,7 @@ def test_context_continues_the_conversation_streamed_or_not():
 
 def test_error_is_the_last_line_of_a_stream():
     _, dialect = adapt_ollama_chat(CHAT, FACTS)
-    assert _lines(dialect.failed(BadParameter("x", "a node left"))) == [{"error": "a node left"}]
+    assert [line["error"] for line in _lines(dialect.failed(BadParameter("x", "a node left")))] == ["a node left"]
 
 
 @pytest.mark.parametrize(

@@ -186,7 +186,7 @@ def test_failed_stream_has_the_output_so_far():
     out = dialect.sign_of_life(None) + dialect.begin(Usage(7, 0)) + dialect.piece(TextPiece(0, TextDelta("Hi")), MODEL)
     failed = _events(out + dialect.failed(PeerLost("a node left")))[-1]
     assert (failed["type"], failed["response"]["status"]) == ("response.failed", "failed")
-    assert failed["response"]["error"] == {"code": "server_error", "message": "a node left"}
+    assert failed["response"]["error"].items() >= {"code": "server_error", "message": "a node left"}.items()
 
 
 # --- memory ---------------------------------------------------------------------------------------
