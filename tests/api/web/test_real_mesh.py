@@ -61,7 +61,7 @@ def test_an_answer_goes_on_in_the_page_when_a_node_is_killed(open_page: Callable
             _ask(page, QUESTION)
             laptops.wait_for(timeout=LONG_MS)
             mesh.kill("carol")
-            expect(answer.get_by_text("carol left during this response.")).to_be_visible(timeout=LONG_MS)
+            expect(answer.get_by_text("carol was lost during this response.")).to_be_visible(timeout=LONG_MS)
             expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=LONG_MS)
             page.reload()
             expect(laptops).to_contain_text(re.compile(r"(ada|bob).*at first by .*carol"))
