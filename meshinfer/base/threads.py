@@ -1,4 +1,4 @@
-"""Helpers for the runner's threads: exit the process when a thread runs out of memory, and sleep under libfaketime.
+"""Helpers for threads: exit the process when one runs out of memory, sleep under libfaketime, and parse Python.
 
 A thread that runs out of memory ends and may be unable to report it. Python prints the exception and continues, and the
 other threads wait forever for its results. So the whole process exits, which its agent notices at once. Threads report
@@ -8,11 +8,22 @@ process.
 
 from __future__ import annotations
 
+import ast
 import os
 import threading
+from typing import Any
 
 EXIT_CODE = 71
 """EX_OSERR of sysexits(3): the system refused memory or a new thread."""
+
+
+_PARSING = threading.Lock()
+
+
+def parse_python(source: str, mode: str = "exec") -> Any:
+    """`ast.parse`. In Python 3.11, two threads that call it at once can get a SystemError."""
+    with _PARSING:
+        return ast.parse(source, mode=mode)
 
 
 def pause(seconds: float) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import trio
@@ -41,7 +41,8 @@ class RequestProgress:
     last_token: float | None = None
     ended: float | None = None
     repairs: int = 0
-    """Number of failovers during the response."""
+    """Number of failovers during the response. Further attempts before the next token belong to the same one."""
+    _repaired_at_token: int = field(default=-1, init=False)
     node_ids: tuple[NodeId, ...] = ()
     """The nodes that computed the latest token, in pipeline order."""
     waits_for: str = ""
@@ -60,7 +61,8 @@ class RequestProgress:
     def note(self, event: GenerateEvent) -> None:
         match event:
             case Waiting():
-                self.repairs += event.phase == "repairing" != self.phase
+                if event.phase == "repairing" and self._repaired_at_token != self.output_tokens:
+                    self.repairs, self._repaired_at_token = self.repairs + 1, self.output_tokens
                 self.phase, self.phase_done, self.waits_for = event.phase, event.done, event.waits_for
             case Generated():
                 self.phase, self.phase_done, self.waits_for = "answering", 0.0, ""

@@ -38,6 +38,7 @@ export function Mesh() {
     <${Warnings} />
     ${inOrder(nodes).map((id) => html`<${Troubles} key=${id} node=${nodes[id]} own=${nodes[nodeId]} />`)}
     <${Away} />
+    <${Losses} />
     <section>
       <h2>Nodes</h2>
       <div class="scroll" tabindex="0" role="region" aria-label="Nodes">
@@ -61,7 +62,6 @@ export function Mesh() {
     </section>
     <${Links} />
     <${Pause} />
-    <${Losses} />
     <${Cache} />
     <section>
       <h2>What happened</h2>
@@ -84,12 +84,10 @@ function Troubles({ node, own }) {
 
 /** The layers of all models on one node, in words. */
 function held(instances, id) {
+  const layers = (one) => one.seats.reduce((sum, seat) => sum + (seat.node_id === id ? seat.end - seat.start : 0), 0);
   return Object.values(instances)
-    .flatMap((one) =>
-      one.seats
-        .filter((seat) => seat.node_id === id)
-        .map((seat) => `${seat.end - seat.start} of ${one.model_id.split("/").at(-1)}`),
-    )
+    .filter(layers)
+    .map((one) => `${layers(one)} of ${one.model_id.split("/").at(-1)}`)
     .join(", ");
 }
 

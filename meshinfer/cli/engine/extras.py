@@ -57,7 +57,7 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
 
 def _advises(error: MeshinferError, command: str) -> bool:
     # Agents of earlier releases, and refusals for a missing engine, have the command only in their text.
-    return error.command == command if error.command else f"`{command}`" in str(error)
+    return error.command.startswith(command) if error.command else f"`{command}" in str(error)
 
 
 def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:

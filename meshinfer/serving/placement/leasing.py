@@ -58,7 +58,7 @@ def refusal_error(refusal: Refusal | None, silent_names: str = "", kind: type[No
     do = (
         ""
         if refusal and refusal.constraint == "engine"
-        else "`meshinfer plan MODEL` shows every candidate with its numbers"
+        else "`meshinfer plan MODEL --verbose` shows every candidate with its numbers"
     )
     if silent_names:
         what = f"{why.removesuffix('.')}. Left out, since they do not answer: {silent_names}"

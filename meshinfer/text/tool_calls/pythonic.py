@@ -14,6 +14,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from meshinfer.base.threads import parse_python
+
 _CALL = re.compile(r"\s*([\w.:/-]+)\(\s*")
 _KEY = re.compile(r"([\w.$@-]+)\s*=\s*")
 _NEXT_CALL = r"\)\s*(?:,\s*(?=[\w.:/-]+\()|,?\s*\Z)"
@@ -85,7 +87,7 @@ def _literal(source: str, is_text: bool) -> Any:
     except ValueError:
         pass
     with warnings.catch_warnings(action="ignore"):  # of unknown escapes, such as `\d`
-        tree = ast.parse(source, mode="eval")
+        tree = parse_python(source, mode="eval")
     value = ast.literal_eval(_JsonNames().visit(tree))
     if is_text and not isinstance(value, str):
         raise ValueError("a string with quotes in it")
