@@ -25,8 +25,8 @@ import trio
 from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
+from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.planning.model_card import MtpCard, TensorBytes
-from meshinfer.planning.replicas import replica_node
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, with_experts
 from meshinfer.testing.clocks import (

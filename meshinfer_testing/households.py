@@ -15,13 +15,13 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.cost import StageSpeed, decode_time, prefill_time
-from meshinfer.planning.measured import node_rates
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
+from meshinfer.planning.costs.measured import node_rates
+from meshinfer.planning.costs.stage_speeds import llama_stage
+from meshinfer.planning.costs.work import model_work
+from meshinfer.planning.failover.replicas import spare_layers
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, with_kv_format
-from meshinfer.planning.replicas import spare_layers
-from meshinfer.planning.stage_speeds import llama_stage
-from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.cards import model_card
 from meshinfer.topology.arithmetic import Arithmetic

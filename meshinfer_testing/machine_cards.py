@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.llama_memory import GPU_CONTEXT_BYTES, llama_host_bytes
+from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES, llama_host_bytes
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import NodeCard

@@ -22,10 +22,10 @@ from meshinfer.caches.blocks import BlockName, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
 from meshinfer.models.transfer.blocks import Batch, BlockOutcome
-from meshinfer.planning.cost import StageSpeed, decode_time, prefill_time
-from meshinfer.planning.measured import node_rates
+from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
+from meshinfer.planning.costs.measured import node_rates
+from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.clocks import shared_time
 from meshinfer.testing.cluster import Cluster, SimNode

@@ -44,8 +44,8 @@ from meshinfer.base.errors import DeadlineExceeded, ErrorFacts, MeshinferError, 
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.base.units import format_list
 from meshinfer.config import Settings
+from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.sessions.events import EventStream

@@ -194,7 +194,7 @@ def run(
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
     from meshinfer.cli.autostart import preload, provide_agent, provide_model
-    from meshinfer.planning.model_form import form_for
+    from meshinfer.planning.files.model_form import form_for
 
     options = _format_options(answer_format)
     only_loads = prompt == [""]  # as in Ollama

@@ -23,7 +23,7 @@ from meshinfer.config import Settings
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.models.forms import ChosenForm, chosen_form, error_of_both, fallback_note, files_at_hand, is_unavailable
-from meshinfer.planning.model_form import GGUF_FORM, MLX_FORM
+from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM
 from meshinfer.system import nvidia
 from meshinfer.system.cpu import usable_cores
 from meshinfer.system.host import gpu_api, has_symbol_interposition

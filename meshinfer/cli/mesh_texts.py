@@ -100,7 +100,7 @@ def loss_section(lines: Iterable[str]) -> Group:
 
 def lost_already(lost_layers: dict[str, Any]) -> list[str]:
     """For each model of which layers are lost: which ones, and what to do."""
-    from meshinfer.planning.preview_texts import layers_lost
+    from meshinfer.planning.reports.preview_texts import layers_lost
 
     return [printable(f"{layers_lost(model, ranges)} {removal(model)}.") for model, ranges in lost_layers.items()]
 

@@ -119,8 +119,8 @@ def plan(
     from meshinfer.cli.forms import with_form
     from meshinfer.cli.model_choice import weights_to_get
     from meshinfer.models.catalogue import open_alias
-    from meshinfer.planning.model_form import form_for
-    from meshinfer.planning.pool_sizes import CONTEXT_STEP
+    from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP
+    from meshinfer.planning.files.model_form import form_for
 
     url = agent_url(api, home)
     known = mesh_names(url, api_key)

@@ -26,8 +26,8 @@ from meshinfer.models.ollama_names import LATEST, models_named, ollama_id
 from meshinfer.models.sources.hub_address import repository_of
 from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_tags, with_tag
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.engines import BOTH, LLAMA_ALONE, MLX_ALONE
-from meshinfer.planning.model_form import GGUF_FORM, MLX_FORM, ModelForm
+from meshinfer.planning.devices.engines import BOTH, LLAMA_ALONE, MLX_ALONE
+from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM, ModelForm
 from meshinfer.topology.card import NodeCard
 
 NAMED_MODELS = 8

@@ -1,7 +1,7 @@
 """Which form of a catalogue's model a pull takes, and which one if the hub does not give that.
 
 The mesh's own form always wins, also one that is only on its way: no name causes a second download. Otherwise
-`planning.form_choice` decides. Commands and the API share this.
+`planning.files.form_choice` decides. Commands and the API share this.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from meshinfer.models.catalogue import FORMS, about_form, held_as, in_held_form
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.sources.other_stores import found_models
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.disk_experts import slot_counts
-from meshinfer.planning.form_choice import choose_form
-from meshinfer.planning.model_form import FormName
-from meshinfer.planning.preview_texts import names
+from meshinfer.planning.devices.disk_experts import slot_counts
+from meshinfer.planning.files.form_choice import choose_form
+from meshinfer.planning.files.model_form import FormName
+from meshinfer.planning.reports.preview_texts import names
 from meshinfer.topology.graph import Topology
 
 

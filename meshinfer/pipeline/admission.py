@@ -12,7 +12,7 @@ session preempts one that has produced no token yet, which then waits again. For
 sessions also leave slots free for interrupted ones (`pipeline.prefix_cache.HOLD_SECONDS`).
 A session whose prefix another one is computing waits for that, whatever their origins. The queue is in `pipeline.waiting_sessions`.
 
-**One KV pool.** A session also waits until it fits into the pool (`planning.kv_pool`). Before a step that would overfill
+**One KV pool.** A session also waits until it fits into the pool (`planning.capacity.kv_pool`). Before a step that would overfill
 the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
 and it is resumed with the tokens that it has, as after a repair. Its origin only sees a pause.
 """
@@ -34,7 +34,7 @@ from meshinfer.pipeline.resume import ResumedSession
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
-from meshinfer.planning.kv_pool import KvPool, PoolClaim
+from meshinfer.planning.capacity.kv_pool import KvPool, PoolClaim
 from meshinfer.wire.records import OpenSession, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import MAX_STARTED, SessionStart, StepControl

@@ -23,7 +23,7 @@ from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.records import RUNNER_RECORDS, RunnerRecord
 
 OUTBOX_FRAMES: dict[ChannelRole, int] = {
-    # There are at most 32 micro-batches (`planning.cost.IN_FLIGHT`): 64 waiting frames mean a bug or a stalled peer.
+    # There are at most 32 micro-batches (`planning.costs.cost.IN_FLIGHT`): 64 waiting frames mean a bug or a stalled peer.
     "activations": 64,
     "samples": 64,
     # A token takes some 150 bytes: an origin that is 4096 tokens behind has stopped reading.

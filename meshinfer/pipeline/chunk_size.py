@@ -4,7 +4,7 @@ A stage cannot interrupt a step, so a chunk delays every other session, and a ca
 sized by their time, which has two parts:
 
     per token   measured. It grows with the position, because each token attends to all before it.
-    fixed       reading the weights. The planner predicts it (`planning.chunks`), and measurements may raise it.
+    fixed       reading the weights. The planner predicts it (`planning.costs.chunks`), and measurements may raise it.
 
 Chunks never shrink to where the fixed part dominates. Sizes are powers of two, and chunks end at multiples of their size, or of
 the usual one: the KV cache then grows in whole blocks.
@@ -12,7 +12,8 @@ the usual one: the KV cache then grows in whole blocks.
 
 from __future__ import annotations
 
-from meshinfer.planning.chunk_rule import (
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.costs.chunk_rule import (
     ALONE_LEAST_TOKENS,
     ALONE_WORK,
     LEAST_TOKENS,
@@ -20,7 +21,6 @@ from meshinfer.planning.chunk_rule import (
     rounded_tokens,
     timely_tokens,
 )
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.topology.speed import ChunkCost
 
 SHARED_SECONDS = 0.5

@@ -45,7 +45,7 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_timeout import paging_seconds
 from meshinfer.pipeline.step_times import StepTimes
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
-from meshinfer.planning.memory import PROMPTS_AT_ONCE
+from meshinfer.planning.capacity.memory import PROMPTS_AT_ONCE
 from meshinfer.topology.speculation import (
     NO_ROLLBACK,
     NOT_FASTER,

@@ -28,7 +28,7 @@ from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.pending_steps import PendingStep
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.step_times import StepTimes
-from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
+from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
 

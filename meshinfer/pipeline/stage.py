@@ -35,7 +35,7 @@ from meshinfer.pipeline.image_positions import hit_end, indivisible, step_tokens
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
-from meshinfer.planning.memory import PROMPTS_AT_ONCE
+from meshinfer.planning.capacity.memory import PROMPTS_AT_ONCE
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.images import MAX_BIDIRECTIONAL_TOKENS, PromptImage, check_ids

@@ -1,7 +1,7 @@
 """The queue of the first stage: sessions that wait for a slot, and which of them is next.
 
 Sessions that have begun come first: their clients have read part of the answer. Then come other resumed sessions, then
-new ones. Among equals, the client with the fewest running sessions goes first. `planning.kv_pool` says when one may pass another
+new ones. Among equals, the client with the fewest running sessions goes first. `planning.capacity.kv_pool` says when one may pass another
 that does not fit into the KV pool.
 """
 
@@ -17,7 +17,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.image_positions import check_prompt
 from meshinfer.pipeline.resume import ResumedSession
-from meshinfer.planning.kv_pool import Age, PoolClaim
+from meshinfer.planning.capacity.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
 

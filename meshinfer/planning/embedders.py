@@ -9,15 +9,15 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from meshinfer.base.units import format_bytes, format_rate
-from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.downloads import fetches_in
-from meshinfer.planning.engines import BOTH, engines_on
-from meshinfer.planning.llama_memory import llama_devices
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.capacity.llama_memory import llama_devices
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.devices.engines import BOTH, engines_on
+from meshinfer.planning.files.downloads import fetches_in
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.placement_check import embedder_plan
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, Refusal, SeatMemory
-from meshinfer.planning.preview_texts import embedder_too_large, name, refusal
+from meshinfer.planning.reports.preview_texts import embedder_too_large, name, refusal
+from meshinfer.planning.search.placement_check import embedder_plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.planning.downloads import fetches
-from meshinfer.planning.measured import UNMEASURED_DISK
-from meshinfer.planning.memory import with_usable
+from meshinfer.planning.capacity.memory import with_usable
+from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.costs.measured import UNMEASURED_DISK
+from meshinfer.planning.failover.repair import taken_over
+from meshinfer.planning.files.downloads import fetches
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.placement_check import validate_placement
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.pool_sizes import context_limit, pool_sizes
-from meshinfer.planning.repair import taken_over
+from meshinfer.planning.search.placement_check import validate_placement
 from meshinfer.planning.shared_prefill import HEADROOM
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import NodeCard

@@ -9,7 +9,7 @@ from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.base.wire_ids import WireModelId, WireNodeId
-from meshinfer.planning.downloads import Fetch, HubDownload
+from meshinfer.planning.files.downloads import Fetch, HubDownload
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import Count
@@ -183,7 +183,7 @@ class NodeLoss:
 
 @dataclass(frozen=True, slots=True)
 class SeatBackup:
-    """How well the backup of a seat is prepared (`planning.replicas`)."""
+    """How well the backup of a seat is prepared (`planning.failover.replicas`)."""
 
     seat_index: int
     layers: tuple[int, int]
@@ -209,7 +209,7 @@ class PauseTerms:
 
 @dataclass(frozen=True, slots=True)
 class DiskFailover:
-    """How a model would run with experts read from a disk (`planning.disk_repair`)."""
+    """How a model would run with experts read from a disk (`planning.failover.disk_repair`)."""
 
     longest_tokens: int
     """The longest conversation that would go on."""

@@ -36,31 +36,21 @@ from functools import partial
 from math import fsum
 from operator import attrgetter
 
-from meshinfer.planning import engine_texts, plan_texts, preview_texts, vision
-from meshinfer.planning.all_reduce import can_add_up
-from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.capacity.fallbacks import search_with_fallbacks
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.companions import vision
+from meshinfer.planning.costs.all_reduce import can_add_up
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.devices.engine_choice import with_advice
+from meshinfer.planning.devices.engines import MLX_ALONE, engines_of, engines_on
 from meshinfer.planning.embedders import plan_embedder
-from meshinfer.planning.engine_choice import with_advice
-from meshinfer.planning.engines import MLX_ALONE, engines_of, engines_on
-from meshinfer.planning.fallbacks import search_with_fallbacks
-from meshinfer.planning.groups import groups
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.files.stored_layers import holds, missing_layers
 from meshinfer.planning.model_card import ModelCard, draft_of
-from meshinfer.planning.pipelines import best_together, fewest_nodes_first, quickest_pipelines
-from meshinfer.planning.placement_check import (
-    context_too_long,
-    exact_only_nodes,
-    plan_of,
-    predict_placement,
-    unable_nodes,
-    validate_placement,
-)
-from meshinfer.planning.placement_search import Pipeline, quickest_with_groups
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, Refusal
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.stored_layers import holds, missing_layers
-from meshinfer.planning.unused_nodes import (
+from meshinfer.planning.reports import engine_texts, plan_texts, preview_texts
+from meshinfer.planning.reports.unused_nodes import (
     MAX_REFUSALS_PER_NODE,
     declined,
     fitting_context,
@@ -68,6 +58,17 @@ from meshinfer.planning.unused_nodes import (
     too_small_alone,
     too_small_nodes,
 )
+from meshinfer.planning.search.groups import groups
+from meshinfer.planning.search.pipelines import best_together, fewest_nodes_first, quickest_pipelines
+from meshinfer.planning.search.placement_check import (
+    context_too_long,
+    exact_only_nodes,
+    plan_of,
+    predict_placement,
+    unable_nodes,
+    validate_placement,
+)
+from meshinfer.planning.search.placement_search import Pipeline, quickest_with_groups
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology

@@ -13,10 +13,10 @@ from typing import Annotated
 from meshinfer.base.bounds import sized
 from meshinfer.base.ids import NodeId
 from meshinfer.base.wire_ids import WireNodeId
-from meshinfer.planning import cost
-from meshinfer.planning.cost import ModelWork, Rate, Seconds, SpeedSummary, StageSpeed, Tokens
-from meshinfer.planning.measured import LinkRates, NodeRates
-from meshinfer.planning.vision import images_per_objective
+from meshinfer.planning.companions.vision import images_per_objective
+from meshinfer.planning.costs import cost
+from meshinfer.planning.costs.cost import ModelWork, Rate, Seconds, SpeedSummary, StageSpeed, Tokens
+from meshinfer.planning.costs.measured import LinkRates, NodeRates
 from meshinfer.planning.workload import Objective, Workload
 from meshinfer.topology.speed import NodeSpeed
 

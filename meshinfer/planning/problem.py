@@ -12,22 +12,22 @@ from functools import cached_property
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.all_reduce import sum_seconds
-from meshinfer.planning.cut_points import boundaries
-from meshinfer.planning.downloads import fetch_rates
-from meshinfer.planning.engines import MLX_ALONE, Engines, engines_on
-from meshinfer.planning.llama_memory import ARITHMETIC, LlamaNeeds
-from meshinfer.planning.measured import LinkRates, link_rates, node_rates
-from meshinfer.planning.memory import NodeCapacity, beside, seat_memory
+from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds
+from meshinfer.planning.capacity.memory import NodeCapacity, beside, seat_memory
+from meshinfer.planning.companions.vision import can_encode
+from meshinfer.planning.costs.all_reduce import sum_seconds
+from meshinfer.planning.costs.measured import LinkRates, link_rates, node_rates
+from meshinfer.planning.costs.stage_speeds import cached_expert_speed
+from meshinfer.planning.devices.engines import MLX_ALONE, Engines, engines_on
+from meshinfer.planning.devices.seat_choice import NodeEngines
+from meshinfer.planning.files.downloads import fetch_rates
+from meshinfer.planning.files.stored_layers import has_some, holds, stored_in_any_rank
 from meshinfer.planning.model_card import ModelCard, draft_of
-from meshinfer.planning.objective import slowest_link_pair
 from meshinfer.planning.plan import SeatMemory
-from meshinfer.planning.rows import IMPOSSIBLE
-from meshinfer.planning.seat_choice import NodeEngines
-from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
-from meshinfer.planning.stage_speeds import cached_expert_speed
-from meshinfer.planning.stored_layers import has_some, holds, stored_in_any_rank
-from meshinfer.planning.vision import can_encode
+from meshinfer.planning.search.cut_points import boundaries
+from meshinfer.planning.search.objective import slowest_link_pair
+from meshinfer.planning.search.rows import IMPOSSIBLE
+from meshinfer.planning.search.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from meshinfer.planning.engines import MLX_ALONE, Engines
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, with_draft_window, with_usable
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, with_draft_window, with_usable
+from meshinfer.planning.devices.engines import MLX_ALONE, Engines
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload

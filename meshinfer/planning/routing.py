@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.placement_check import predict_placement
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement

@@ -14,18 +14,18 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.all_reduce import machine_of
-from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.cut_points import boundaries
-from meshinfer.planning.downloads import fetches_in
-from meshinfer.planning.engine_choice import is_measured
-from meshinfer.planning.engines import cut_points, engines_on
-from meshinfer.planning.measured import link_rates
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, snapshot_bytes, with_usable
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory, snapshot_bytes, with_usable
+from meshinfer.planning.costs.all_reduce import machine_of
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.costs.measured import link_rates
+from meshinfer.planning.costs.stage_speeds import layer_runs
+from meshinfer.planning.devices.engine_choice import is_measured
+from meshinfer.planning.devices.engines import cut_points, engines_on
+from meshinfer.planning.failover.repair import with_engines
+from meshinfer.planning.failover.restore import prefill_seconds
+from meshinfer.planning.files.downloads import fetches_in
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.planning.repair import with_engines
-from meshinfer.planning.restore import prefill_seconds
-from meshinfer.planning.stage_speeds import layer_runs
+from meshinfer.planning.search.cut_points import boundaries
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.graph import Topology

@@ -12,7 +12,7 @@ import trio
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.mesh.addresses import worth_dialling
-from meshinfer.planning.plan_texts import reasons as reasons_for
+from meshinfer.planning.reports.plan_texts import reasons as reasons_for
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.machine.node_probes import node_probe as probe_of
 from meshinfer.wire.steps import CacheOperation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
+from meshinfer.planning.costs.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
 from meshinfer.planning.plan import NodeLoss, Plan, Preview, Refusal
 from meshinfer.serving.placement.losses import with_losses
 from meshinfer.serving.this_node import ThisNode

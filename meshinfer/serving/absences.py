@@ -19,7 +19,7 @@ from typing import Literal
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_list, format_wait
-from meshinfer.planning.disk_repair import silent_wait_seconds
+from meshinfer.planning.failover.disk_repair import silent_wait_seconds
 from meshinfer.planning.plan import Failover
 from meshinfer.serving.instances import Instance, can_stand_in
 from meshinfer.topology.card import NodeCard

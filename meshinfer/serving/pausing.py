@@ -18,9 +18,9 @@ import trio
 from meshinfer.base.errors import MeshinferError, NodeLeaving
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
+from meshinfer.planning.capacity.pool_sizes import longest_context
+from meshinfer.planning.files.stored_layers import missing_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pool_sizes import longest_context
-from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.caches.exchange import unless_silent
 from meshinfer.serving.this_node import ThisNode

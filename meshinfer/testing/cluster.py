@@ -31,7 +31,7 @@ from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance

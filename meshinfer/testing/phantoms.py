@@ -21,9 +21,9 @@ from typing import Any
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.planning.cost import ModelWork
+from meshinfer.planning.costs.cost import ModelWork
+from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
-from meshinfer.planning.work import model_work
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed

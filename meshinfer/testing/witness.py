@@ -14,8 +14,8 @@ import trio.testing
 
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.base.units import MIB
-from meshinfer.planning.llama_memory import GPU_CONTEXT_BYTES
-from meshinfer.planning.stage_speeds import layer_runs
+from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.testing.clocks import (
     shared_time,
 )

@@ -182,7 +182,7 @@ class TransferReport:
 
 @dataclass(frozen=True, slots=True)
 class BackupReport:
-    """Another node's seat that this node would take over. It holds the second copy of that seat (`planning.replicas`)."""
+    """Another node's seat that this node would take over. It holds the second copy of that seat (`planning.failover.replicas`)."""
 
     instance_id: WireInstanceId
     model_id: WireModelId

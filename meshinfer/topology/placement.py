@@ -153,7 +153,7 @@ class Placement:
     """The engine of the seats that name none."""
     snapshots: Annotated[int, between(0, 2**16)] = field(default=0, compare=False)
     """Snapshots of recurrent states and sliding windows for which every seat has memory beside the pool. The planner sets it
-    from the free memory (`planning.snapshots`). Not part of the id."""
+    from the free memory (`planning.capacity.snapshots`). Not part of the id."""
     kv_cache: Literal["", KvFormat] = ""
     """The format of the KV cache, which later epochs keep. Empty: the default, which becomes `q8` if memory gets short. Not
     part of the id: nodes of earlier releases drop the field, and store what they compute."""
@@ -172,12 +172,12 @@ class Placement:
     needed_tokens: Annotated[int, between(0, 2**63 - 1)] = field(default=0, compare=False)
     """The pool that this model's requests have needed. Later placements leave room for it. Not part of the id."""
     chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, compare=False)
-    """The largest prefill chunk, for which every seat has memory (`planning.chunks`). 0: each node's setting. Not part of
+    """The largest prefill chunk, for which every seat has memory (`planning.costs.chunks`). 0: each node's setting. Not part of
     the id."""
     auto_draft: AutoDraft | None = field(default=None, compare=False)
-    """It takes only spare memory, and each epoch decides again (`planning.auto_draft`). Not part of the id."""
+    """It takes only spare memory, and each epoch decides again (`planning.companions.auto_draft`). Not part of the id."""
     stands_in_for: Placement | None = field(default=None, compare=False)
-    """It reads experts from a disk only while this placement lacks a node (`planning.disk_repair`). Not part of the id."""
+    """It reads experts from a disk only while this placement lacks a node (`planning.failover.disk_repair`). Not part of the id."""
 
     @property
     def has_disk_experts(self) -> bool:

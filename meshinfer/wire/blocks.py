@@ -181,7 +181,7 @@ all       all conversations: the caller is about to leave
 
 @dataclass(frozen=True, slots=True)
 class AwaitBlocks:
-    """Request, a long poll: fetch these blocks for your seat at full speed. The reply is a `planning.restore.CacheLag`."""
+    """Request, a long poll: fetch these blocks for your seat at full speed. The reply is a `planning.failover.restore.CacheLag`."""
 
     placement: Placement
     """It need not be leased yet."""

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId, WireNodeId, WirePlacementId
-from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Refusal
 from meshinfer.planning.workload import Constraints, Workload

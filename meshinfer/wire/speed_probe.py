@@ -13,8 +13,8 @@ from typing import Annotated, Literal
 
 from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.base.errors import BadInput
+from meshinfer.planning.costs.work import recurrence_of
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.work import recurrence_of
 from meshinfer.topology.speed import BLOCK_KINDS, FLOAT_KINDS, RECURRENCES, NodeSpeed
 
 _AFFINE = re.compile(r"q([234568])g(16|32|64|128)")

@@ -18,7 +18,7 @@ from pydoc_data.topics import topics
 from typing import TYPE_CHECKING, Any, get_args
 
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.topology.kv_format import KvFormat
 from scripts.bench.tables import header, row, spread
 

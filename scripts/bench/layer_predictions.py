@@ -35,9 +35,9 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.speed import RUNNER_GRAPHS, measure_speeds
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.planning.cost import StageSpeed, decode_time, prefill_time
+from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
+from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.speed_process import MEASURING_SECONDS
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat

@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.system.cpu import thread_count
 from scripts.bench import assets
 from scripts.bench.tables import header, row

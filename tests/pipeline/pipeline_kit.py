@@ -314,7 +314,7 @@ class PipelineUnderTest:
 
     def replace(self, seat: int, model: Path, engine: str = "") -> None:
         """Replace the process of `seat`. The others continue in the next epoch with their loaded layers, as
-        `planning.repair` proposes it.
+        `planning.failover.repair` proposes it.
         """
         self.epoch += 1
         seats = list(self.placement.seats)

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from meshinfer.pipeline.fair_share import FairShare
-from meshinfer.planning.chunk_rule import ALONE_SECONDS, LONGEST_SECONDS
+from meshinfer.planning.costs.chunk_rule import ALONE_SECONDS, LONGEST_SECONDS
 from tests.pipeline.timed_pipeline import LARGE_MODEL, SMALL_MODEL, TimedPipeline
 
 LONG, SHORT = (0.0, 6000, 1), (3.0, 40, 30)

@@ -7,7 +7,7 @@ import pytest
 
 from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.step_timeout import StepTimeout
-from meshinfer.planning.chunk_rule import scheduled_chunk_tokens
+from meshinfer.planning.costs.chunk_rule import scheduled_chunk_tokens
 from meshinfer.topology.speed import ChunkCost
 
 RATES = {8: 60, 32: 70, 128: 155, 256: 240, 512: 380, 2048: 1113, 4096: 1682}

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.pipeline.chunk_size import LEAST_TOKENS, ChunkSize
-from meshinfer.planning.kv_pool import KvPool, PoolClaim
+from meshinfer.planning.capacity.kv_pool import KvPool, PoolClaim
 
 POOL = KvPool(16_384)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshinfer.planning.cost import LayerWork, ModelWork, StageSpeed, best_micro_batches
+from meshinfer.planning.costs.cost import LayerWork, ModelWork, StageSpeed, best_micro_batches
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 from tests.pipeline.timed_pipeline import StepTimes, tokens_per_second
 

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
-from meshinfer.planning.pipelines import hop_nanoseconds
 from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.search.pipelines import hop_nanoseconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import KindSpeed, NodeCard

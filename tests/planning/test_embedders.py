@@ -13,13 +13,13 @@ from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.cli.plan import explanation, previews
-from meshinfer.planning.engine_texts import runs_on
-from meshinfer.planning.failovers import failovers
-from meshinfer.planning.losses import PlacedModel, losses
+from meshinfer.planning.failover.failovers import failovers
+from meshinfer.planning.failover.losses import PlacedModel, losses
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, validate_placement
-from meshinfer.planning.slow_nodes import remarks
+from meshinfer.planning.reports.engine_texts import runs_on
+from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook, old_laptop

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from meshinfer.base.units import GIB
-from meshinfer.planning.downloads import fetches
+from meshinfer.planning.files.downloads import fetches
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.measured import UNMEASURED_DISK
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.costs.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import TensorBytes
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, validate_placement

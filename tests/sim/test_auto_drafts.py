@@ -11,11 +11,11 @@ import trio
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.auto_draft import priced, suitable_drafts, with_auto_draft
-from meshinfer.planning.memory import seat_memory
+from meshinfer.planning.capacity.memory import seat_memory
+from meshinfer.planning.capacity.room import checked
+from meshinfer.planning.companions.auto_draft import priced, suitable_drafts, with_auto_draft
 from meshinfer.planning.model_card import EmbedderCard, LayerCard, ModelCard, MtpCard, TensorBytes, with_draft
 from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.room import checked
 from meshinfer.planning.workload import Constraints
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster

@@ -12,7 +12,7 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.election import elect

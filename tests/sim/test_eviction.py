@@ -14,7 +14,7 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.planning.pool_sizes import pool_sizes
+from meshinfer.planning.capacity.pool_sizes import pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.serving.placement.remembered_loads import FILE_NAME

@@ -10,7 +10,7 @@ import trio
 from meshinfer.base.errors import BadInput, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.model_files.hub_models import FoundOnHub
 from meshinfer.serving.placement.planner_service import PlannerService

@@ -11,7 +11,7 @@ from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
 from meshinfer.pipeline.chunk_size import ChunkSize
-from meshinfer.planning.chunk_rule import scheduled_chunk_tokens
+from meshinfer.planning.costs.chunk_rule import scheduled_chunk_tokens
 from meshinfer.planning.recent_requests import STALE_SECONDS, RequestWindow
 from meshinfer.planning.workload import Constraints
 from meshinfer.testing.cards import MODEL_ID, node_card

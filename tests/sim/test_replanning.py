@@ -11,7 +11,7 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
-from meshinfer.planning.unused_nodes import plan_within_disks
+from meshinfer.planning.reports.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.service import Serving

@@ -18,7 +18,7 @@ from meshinfer.base.units import KIB
 from meshinfer.caches.blocks import BlockName, BlockNames
 from meshinfer.caches.store import CacheLimits
 from meshinfer.models.transfer.blocks import pack
-from meshinfer.planning.replicas import replica_node
+from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches import exchange
 from meshinfer.serving.caches.pulling import BlockPull

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshinfer.base.units import GIB
-from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.last_placements import FILE_NAME
 from meshinfer.testing.witness import run_repeatably

@@ -28,7 +28,7 @@ from meshinfer.api.validation import validated
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json
-from meshinfer.planning.replicas import replica_node
+from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.serving.caches.control import CacheReports
 from meshinfer.topology.cache_rules import ALL_MODELS
 

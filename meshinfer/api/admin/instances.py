@@ -62,14 +62,14 @@ from meshinfer.base.units import parse_bytes, parse_rate
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of, parse_model_name
 from meshinfer.models.forms import ChosenForm, error_of_both, is_unavailable
-from meshinfer.planning.downloads import load_seconds
-from meshinfer.planning.engine_texts import runs_on
+from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.files.downloads import load_seconds
+from meshinfer.planning.files.model_form import GGUF_FORM, form_for
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.model_form import GGUF_FORM, form_for
 from meshinfer.planning.plan import Plan, Preview
-from meshinfer.planning.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.reports.engine_texts import runs_on
+from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
-from meshinfer.planning.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.serving.instances import Instance, is_extra_among
 from meshinfer.serving.placement.eviction import preview_first

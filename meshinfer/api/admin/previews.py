@@ -9,10 +9,10 @@ import msgspec
 
 from meshinfer.api.admin.placements import INSTANCE_META, SHARDING, placement_to_json
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.planning.downloads import HubDownload
-from meshinfer.planning.engine_texts import runs_on
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.plan import Declined, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory, memory_to_json
 from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.topology.graph import Topology
 
 ASSUMED_DOWNLOAD_RATE = 12.5e6

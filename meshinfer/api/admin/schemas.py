@@ -12,7 +12,7 @@ from meshinfer.api.errors import OpenAiDetails
 from meshinfer.models.catalogue import KnownModel
 from meshinfer.models.progress import PullPhase
 from meshinfer.planning.plan import Failover
-from meshinfer.planning.slow_nodes import NodeRemark
+from meshinfer.planning.reports.slow_nodes import NodeRemark
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.interruptions import AbsentNode, FailoverStep
 

@@ -16,7 +16,7 @@ from meshinfer.engine.llama.ggml import GgmlTensor
 from meshinfer.engine.llama.graph_cut import Graph, GraphHook, drop_nodes
 from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
-from meshinfer.planning.llama_memory import MTP_CHUNK_TOKENS
+from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS
 
 _NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))

@@ -40,7 +40,7 @@ from meshinfer.models.formats.projector import Projector
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.step_times import MOST_GUESSED
-from meshinfer.planning.llama_memory import llama_host_bytes
+from meshinfer.planning.capacity.llama_memory import llama_host_bytes
 from meshinfer.system.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat

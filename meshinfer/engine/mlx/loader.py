@@ -71,7 +71,7 @@ from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_confi
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
-from meshinfer.planning.engines import IDEFICS_TYPES
+from meshinfer.planning.devices.engines import IDEFICS_TYPES
 from meshinfer.topology.kv_format import KvFormat
 
 LoadObserver = Callable[[int, int, int], None]

@@ -36,7 +36,7 @@ from meshinfer.engine.mlx.platform import Platform
 from meshinfer.engine.mlx.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.engine.repeat import Clock, Times, repeat
-from meshinfer.planning.cost import many_rows_seconds
+from meshinfer.planning.costs.cost import many_rows_seconds
 from meshinfer.system.cpu import beyond_caches, waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed, engine_kind

@@ -36,7 +36,7 @@ from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.own_code import check_code, code_files, names_code
 from meshinfer.models.formats.weight_files import find_weight_files
-from meshinfer.planning.engines import IDEFICS_TYPES
+from meshinfer.planning.devices.engines import IDEFICS_TYPES
 
 _MODEL_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 """Restricted because it becomes part of a file name."""

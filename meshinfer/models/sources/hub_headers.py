@@ -23,7 +23,7 @@ from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import gguf_files, gguf_headers
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository, missing_of_safetensors
-from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import temporary_directory
 from meshinfer.wire.messages import HubModel

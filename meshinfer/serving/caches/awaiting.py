@@ -1,7 +1,7 @@
 """Waits until the nodes of seats have fetched blocks (`serving.caches.seat_blocks`).
 
 An origin waits before it opens a session, a planner before it ends a working epoch, and a node before it leaves.
-`planning.restore.CacheWait` decides for how long. A failure only ends the wait: what is missing is computed.
+`planning.failover.restore.CacheWait` decides for how long. A failure only ends the wait: what is missing is computed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer.planning.restore import CacheLag, CacheWait
+from meshinfer.planning.failover.restore import CacheLag, CacheWait
 from meshinfer.serving.caches.exchange import unless_silent
 from meshinfer.serving.caches.seat_blocks import POLL_SECONDS, REFRESH_SECONDS, SeatBlocks
 from meshinfer.serving.instances import Instance

@@ -13,8 +13,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.models.transfer.blocks import Batch
 from meshinfer.models.transfer.throttling import LINGER_SECONDS, background_share
-from meshinfer.planning.measured import link_rates
-from meshinfer.planning.restore import link_load
+from meshinfer.planning.costs.measured import link_rates
+from meshinfer.planning.failover.restore import link_load
 from meshinfer.serving.caches.catalogue import Catalogue, Comparison, Want
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.this_node import ThisNode

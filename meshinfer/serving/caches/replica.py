@@ -10,7 +10,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.models.transfer.exchange import CALL_SECONDS
-from meshinfer.planning.restore import prefill_seconds
+from meshinfer.planning.failover.restore import prefill_seconds
 from meshinfer.serving.caches.exchange import IDLE_LOOK_SECONDS, BlockExchange
 from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.this_node import ThisNode

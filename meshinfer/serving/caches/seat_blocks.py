@@ -21,8 +21,8 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.caches.blocks import BLOCK_TOKENS, CacheKind
+from meshinfer.planning.failover.restore import CacheLag, prefill_seconds, transfer_seconds
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.restore import CacheLag, prefill_seconds, transfer_seconds
 from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.caches.seat_pull import LIST_SECONDS, SeatPull, sources_of

@@ -8,7 +8,7 @@ import trio
 
 from meshinfer.base.ids import NodeId, PlacementId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.replicas import backup_report, replica_node
+from meshinfer.planning.failover.replicas import backup_report, replica_node
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.caches.replica import Replica
 from meshinfer.serving.this_node import ThisNode

@@ -27,10 +27,10 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.cost import LayerWork, StageSpeed, decode_time
-from meshinfer.planning.measured import assumed_speed, node_rates, with_recurrences
+from meshinfer.planning.costs.cost import LayerWork, StageSpeed, decode_time
+from meshinfer.planning.costs.measured import assumed_speed, node_rates, with_recurrences
+from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
 from meshinfer.serving.machine.slow_models import SlowModels
 from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, is_disturbed, without_load

@@ -41,9 +41,9 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk, ShortChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
+from meshinfer.planning.failover.replicas import spare_copies
+from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.replicas import spare_copies
-from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
 from meshinfer.serving.this_node import ThisNode
@@ -474,7 +474,7 @@ async def keep_spare_copies(
     """Keep a second copy of the files that a repair would need, until cancelled.
 
     A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the
-    backup of each stage (`planning.replicas`) copies its files. If the stage's node is lost, the repair loads its layers
+    backup of each stage (`planning.failover.replicas`) copies its files. If the stage's node is lost, the repair loads its layers
     from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model. `missing` returns the ranges to
     copy; by default, all of each such stage.
     """

@@ -16,8 +16,8 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.caches.store import BlockStore
-from meshinfer.planning.replicas import spare_layers
-from meshinfer.planning.stored_layers import has_files
+from meshinfer.planning.failover.replicas import spare_layers
+from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.serving.absences import Absences
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import DiskUse, NodeCard

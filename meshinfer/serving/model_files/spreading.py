@@ -44,9 +44,9 @@ from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.models.staged_files import discard_staged, staged_files, window_among, windows_of
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.exchange import PieceExchange
+from meshinfer.planning.files.stored_layers import missing_layers, stores_seat
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Preview
-from meshinfer.planning.stored_layers import missing_layers, stores_seat
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.this_node import ThisNode

@@ -17,7 +17,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import companion_of
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
 from meshinfer.models.manifest import has_code
-from meshinfer.planning.auto_draft import suitable_drafts
+from meshinfer.planning.companions.auto_draft import suitable_drafts
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.reachability import within_reach
 from meshinfer.serving.this_node import ThisNode

@@ -1,4 +1,4 @@
-"""Gives a plan its automatic draft model (`planning.auto_draft`), just before it is leased or shown.
+"""Gives a plan its automatic draft model (`planning.companions.auto_draft`), just before it is leased or shown.
 
     the seat that would run it         gets
     ─────────────────────────────────  ─────────────────────────────────────────────────────
@@ -23,14 +23,20 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
-from meshinfer.planning.auto_draft import arrives_in_time, copy_seconds, priced, takes_auto_draft, with_auto_draft
-from meshinfer.planning.downloads import as_if_everywhere
+from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
+from meshinfer.planning.capacity.room import checked
+from meshinfer.planning.companions.auto_draft import (
+    arrives_in_time,
+    copy_seconds,
+    priced,
+    takes_auto_draft,
+    with_auto_draft,
+)
+from meshinfer.planning.files.downloads import as_if_everywhere
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.room import checked
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.stored_drafts import CARDS_SECONDS, StoredDrafts

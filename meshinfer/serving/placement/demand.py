@@ -27,8 +27,8 @@ from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.extra_instances import is_overcommitted
+from meshinfer.planning.reports.slow_nodes import slow_nodes
 from meshinfer.planning.shared_prefill import shares_processor
-from meshinfer.planning.slow_nodes import slow_nodes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import SETTLE_SECONDS

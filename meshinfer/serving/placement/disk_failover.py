@@ -1,4 +1,4 @@
-"""Fails over to experts on the disk (`planning.disk_repair`), and returns to memory.
+"""Fails over to experts on the disk (`planning.failover.disk_repair`), and returns to memory.
 
     split ──▶ a node is lost ──▶ requests wait ──▶ from disk ──▶ the node has stayed ──▶ split
                                  `switch_delay`                  `STAY_SECONDS`
@@ -20,15 +20,15 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.engines import free_for
-from meshinfer.planning.failovers import disk_pause, disk_repair
-from meshinfer.planning.losses import PlacedModel
+from meshinfer.planning.capacity.room import checked, grown
+from meshinfer.planning.devices.engines import free_for
+from meshinfer.planning.failover.failovers import disk_pause, disk_repair
+from meshinfer.planning.failover.losses import PlacedModel
+from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.repair import uses_any
-from meshinfer.planning.room import checked, grown
-from meshinfer.planning.settling import Settling, move_seconds
+from meshinfer.planning.search.settling import Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import STAY_SECONDS, Absence, NodeAway
 from meshinfer.serving.instances import Instance, keeping_order

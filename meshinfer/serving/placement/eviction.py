@@ -17,7 +17,7 @@ A pinned model is never evicted, but its KV cache pool shrinks on the same seats
 Extra instances of an embedder count as free memory, even if they are busy or pinned: the others take over their work.
 Automatic draft models go before any model does.
 
-`planning.fallbacks` says what is tried before and after evictions. Placing and previews walk the same steps (`_ladders`).
+`planning.capacity.fallbacks` says what is tried before and after evictions. Placing and previews walk the same steps (`_ladders`).
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
-from meshinfer.planning.auto_draft import beside_draft
-from meshinfer.planning.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
+from meshinfer.planning.capacity.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
+from meshinfer.planning.capacity.pool_sizes import with_pool
+from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.plan import Preview
-from meshinfer.planning.pool_sizes import with_pool
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.leasing import NEWS_SECONDS, refusal_error

@@ -15,7 +15,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.planning.engine_choice import is_measured
+from meshinfer.planning.devices.engine_choice import is_measured
 from meshinfer.planning.extra_instances import has_time_for, ready_seconds, whole_on
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan

@@ -21,8 +21,8 @@ from dataclasses import replace
 import trio
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.planning.failovers import conversation_tokens
-from meshinfer.planning.pool_sizes import context_limit
+from meshinfer.planning.capacity.pool_sizes import context_limit
+from meshinfer.planning.failover.failovers import conversation_tokens
 from meshinfer.serving.absences import LOST_SECONDS, Absence, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers

@@ -10,8 +10,8 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId
-from meshinfer.planning.failovers import failovers
-from meshinfer.planning.losses import PlacedModel, losses, lost_layers
+from meshinfer.planning.failover.failovers import failovers
+from meshinfer.planning.failover.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Failover, MeshLosses, Preview
 from meshinfer.serving.absences import Absences

@@ -16,16 +16,16 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.planning.auto_draft import beside_draft
+from meshinfer.planning.companions.auto_draft import beside_draft
+from meshinfer.planning.failover.repair import broken_hops, repairs, uses_any, with_warm_seats
+from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
-from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
-from meshinfer.planning.settling import Settling, settled
-from meshinfer.planning.stored_layers import has_files
-from meshinfer.planning.unused_nodes import plan_within_disks
+from meshinfer.planning.reports.unused_nodes import plan_within_disks
+from meshinfer.planning.search.settling import Settling, settled
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance, is_ahead
 from meshinfer.serving.placement.failed_runners import BackOff, FailedRunners
@@ -153,7 +153,7 @@ class NextPlacements:
     async def repairs(
         self, placement: Placement, lost: Sequence[int], among: Topology, card: ModelCard
     ) -> Sequence[Plan]:
-        """See `planning.repair.repairs`. A seat that stays keeps its memory, even if its node offers less by now."""
+        """See `planning.failover.repair.repairs`. A seat that stays keeps its memory, even if its node offers less by now."""
         chunk = self._this_node.settings.prefill_chunk_tokens
         among = with_warm_seats(placement, lost, among, card, chunk)
         return await self._this_node.in_thread(

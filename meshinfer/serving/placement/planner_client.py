@@ -40,7 +40,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.shared_work import SharedWork
-from meshinfer.planning.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance

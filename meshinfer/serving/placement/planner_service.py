@@ -35,12 +35,12 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.models.ollama_names import is_of_ollama
-from meshinfer.planning.downloads import as_if_everywhere, fetches_in
+from meshinfer.planning.failover.repair import uses_any
+from meshinfer.planning.files.downloads import as_if_everywhere, fetches_in
+from meshinfer.planning.files.stored_layers import missing_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview
-from meshinfer.planning.repair import uses_any
-from meshinfer.planning.settling import Settling
-from meshinfer.planning.stored_layers import missing_layers
+from meshinfer.planning.search.settling import Settling
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among

@@ -6,7 +6,7 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     2. the same order of nodes, with the cuts moved as little as memory allows
     3. a new placement, on any nodes
 
-Each goes through `planning.fallbacks`, evictions included. The first keeps its draft model, and uses no last resort.
+Each goes through `planning.capacity.fallbacks`, evictions included. The first keeps its draft model, and uses no last resort.
 If the memory of an absent node is needed, experts on a disk replace the last two (`disk_failover`).
 
 For the encoder, the same steps are tried with the present pool. A smaller pool comes last, once the instance is idle.
@@ -26,15 +26,15 @@ import trio
 from meshinfer.base.errors import BadInput, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.planning.auto_draft import beside_draft
-from meshinfer.planning.chunks import with_usual_chunk
-from meshinfer.planning.engines import engines_on, free_for
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.pool_sizes import context_limit, longest_context, pool_sizes
+from meshinfer.planning.capacity.room import grown
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
+from meshinfer.planning.companions.auto_draft import beside_draft
+from meshinfer.planning.costs.chunks import with_usual_chunk
+from meshinfer.planning.devices.engines import engines_on, free_for
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
-from meshinfer.planning.room import grown
-from meshinfer.planning.settling import can_shift
-from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
+from meshinfer.planning.search.settling import can_shift
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, Absence
 from meshinfer.serving.instances import Instance

@@ -1,7 +1,7 @@
 """Keeps instances running without waiting for a request: repairs broken ones, and hands over the seats of a leaving node.
 
 Every node watches the instances in its view, and repairs those of the models for which it is the elected planner
-(`election`). An instance breaks when a runner fails or a node is lost (`serving.instances`). `planning.repair` proposes
+(`election`). An instance breaks when a runner fails or a node is lost (`serving.instances`). `planning.failover.repair` proposes
 its next placement, and `planner_service` leases and commits it. `waiting` says when a repair is deferred or abandoned.
 """
 

@@ -22,15 +22,15 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer.planning.cost import TOKEN_BYTES, hop_seconds
-from meshinfer.planning.engine_choice import is_measured
+from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
+from meshinfer.planning.costs.cost import TOKEN_BYTES, hop_seconds
+from meshinfer.planning.costs.measured import link_rates
+from meshinfer.planning.devices.engine_choice import is_measured
 from meshinfer.planning.extra_instances import has_time_for
-from meshinfer.planning.measured import link_rates
+from meshinfer.planning.failover.restore import cache_move_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.recent_requests import RequestWindow, typical_sizes
-from meshinfer.planning.restore import cache_move_seconds
 from meshinfer.planning.routing import RemainingWork, RequestForecast, best_forecast, forecast
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.instance_choice import WarmInstances

@@ -24,16 +24,16 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.engine_choice import is_measured
-from meshinfer.planning.engines import MLX_ALONE
-from meshinfer.planning.measured import has_device_speeds, has_speeds
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
+from meshinfer.planning.devices.engine_choice import is_measured
+from meshinfer.planning.devices.engines import MLX_ALONE
+from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.recent_requests import typical_sizes
-from meshinfer.planning.repair import uses_any
-from meshinfer.planning.settling import LEAST_GAIN, Settling, move_seconds
+from meshinfer.planning.search.settling import LEAST_GAIN, Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of

@@ -29,12 +29,12 @@ from meshinfer.base.errors import MeshinferError, NoRoom, OutOfMemory, PeerLost,
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
-from meshinfer.planning.failovers import disk_repair, failover_without
+from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, longest_context
+from meshinfer.planning.failover.failovers import disk_repair, failover_without
+from meshinfer.planning.failover.repair import broken_hops
+from meshinfer.planning.files.stored_layers import missing_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Failover, Plan
-from meshinfer.planning.pool_sizes import CONTEXT_STEP, longest_context
-from meshinfer.planning.repair import broken_hops
-from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model

@@ -21,7 +21,7 @@ import trio
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.shared_prefill import (
     LEAST_TOKENS,
     PrefillPlan,

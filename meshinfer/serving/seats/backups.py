@@ -1,4 +1,4 @@
-"""The seats of other nodes for which this node is the backup (`planning.replicas`), and its standbys.
+"""The seats of other nodes for which this node is the backup (`planning.failover.replicas`), and its standbys.
 
 A *standby* is a runner that has loaded and warmed up the layers of such a seat. The repair that gives this node the seat rebinds
 the runner, and loads nothing. The ledger holds a standby without a promise, so its memory is free for every planner.
@@ -22,11 +22,11 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.memory import seat_memory, with_usable
-from meshinfer.planning.repair import taken_over, with_warm_seats
-from meshinfer.planning.replicas import backup_node, can_repair, uses_blocks
+from meshinfer.planning.capacity.memory import seat_memory, with_usable
+from meshinfer.planning.failover.repair import taken_over, with_warm_seats
+from meshinfer.planning.failover.replicas import backup_node, can_repair, uses_blocks
+from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.shared_prefill import HEADROOM
-from meshinfer.planning.stored_layers import has_files
 from meshinfer.serving.instances import Instance, is_copy_of
 from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger

@@ -15,7 +15,7 @@ import trio
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.memory import seat_memory, with_usable
+from meshinfer.planning.capacity.memory import seat_memory, with_usable
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.shared_prefill import HEADROOM, with_helper_on
 from meshinfer.serving.seats.backups import Backups

@@ -6,8 +6,8 @@ from functools import partial
 from pathlib import Path
 
 from meshinfer.models.formats.extras import VLM
-from meshinfer.planning.chunks import chunk_cost
-from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
+from meshinfer.planning.capacity.memory import activation_bytes, fuses_attention, seat_memory
+from meshinfer.planning.costs.chunks import chunk_cost
 from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload

@@ -27,7 +27,7 @@ from typing import Literal
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.models.engine_crashes import START_TRIES
-from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
+from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from meshinfer.base.ids import ModelId
-from meshinfer.planning.downloads import as_if_everywhere
+from meshinfer.planning.files.downloads import as_if_everywhere
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan

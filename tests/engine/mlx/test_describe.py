@@ -16,7 +16,7 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_read_by
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.planning.memory import cache_bytes
+from meshinfer.planning.capacity.memory import cache_bytes
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.wire.codec import decode, encode
 from tests import slow_except

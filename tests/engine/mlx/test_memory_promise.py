@@ -23,7 +23,7 @@ from meshinfer.pipeline.batching import Forward
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import max_step_tokens
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.first_stage import FirstStage

@@ -17,7 +17,7 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.downloads import as_if_everywhere, fetches
+from meshinfer.planning.files.downloads import as_if_everywhere, fetches
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.phantoms import MIDDLING, WIRE, Phantom, PhantomNode

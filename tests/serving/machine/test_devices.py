@@ -25,7 +25,7 @@ from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.found_devices import FoundDevice
 from meshinfer_testing.gpus import fake_nvidia_smi
-from tests.planning.test_engines import LARGE, best
+from tests.planning.devices.test_engines import LARGE, best
 
 RTX = "NVIDIA GeForce RTX 4070"
 CPU = FoundDevice("CPU", "Ryzen 7", "CPU", 32 * GIB, 32 * GIB)

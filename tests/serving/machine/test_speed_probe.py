@@ -12,10 +12,10 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.planning.cost import StageSpeed, decode_time
-from meshinfer.planning.measured import UNMEASURED_NODE, node_rates
+from meshinfer.planning.costs.cost import StageSpeed, decode_time
+from meshinfer.planning.costs.measured import UNMEASURED_NODE, node_rates
+from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
-from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import LEAST_STEPS
 from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS, SLOW_MODEL_SECONDS
 from meshinfer.serving.machine.speed_probe import (

@@ -12,7 +12,7 @@ import trio
 from meshinfer.base.errors import PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver, remember_rate
-from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.serving.model_files.hub_models import HubModels
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology

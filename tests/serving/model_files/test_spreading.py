@@ -27,7 +27,7 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, is_superseded, observe_versions
-from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.model_files import spreading

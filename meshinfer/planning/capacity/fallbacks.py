@@ -1,0 +1,339 @@
+"""What a model gives up when memory is short, and in which order: the table `FALLBACKS`. Pure.
+
+    kind of row     applied by                                         with
+    ──────────────  ─────────────────────────────────────────────────  ───────────────────────
+    SearchFallback  the planner, to one query                          `search_with_fallbacks`
+                    the check of given seats, as in a repair           `trimmed`
+    PoolFallback    the origin, which sends one query after another    `pool_steps`
+    LastResort      the origin, which then starts again                `last_resort_permits`
+
+A row applies only after those above it, and these are then tried again. So a model that has given up its vision encoder may
+have room for snapshots.
+
+Draft models have no row. An automatic one goes before all rows, because it only gets what a plan leaves (`auto_draft`).
+A load never gives up one that a user has named; an instance that grows or is repaired does.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar, get_args
+
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.pool_sizes import fits_in_order
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
+from meshinfer.planning.companions import vision
+from meshinfer.planning.companions.mtp import is_head_worth_it, with_head
+from meshinfer.planning.costs.chunks import LARGEST_CHUNK_TOKENS, uploads_experts, with_fitting_chunk, with_usual_chunk
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.devices.disk_experts import slot_counts
+from meshinfer.planning.devices.engine_choice import best_engines, with_disk_advice
+from meshinfer.planning.devices.engines import MLX_ALONE, combinations, engines_of, on_engines
+from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
+from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.reports import engine_texts, plan_texts, preview_texts
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+
+T = TypeVar("T")
+Search = Callable[[PlanQuery], Preview]
+Permit = Callable[[Constraints], Constraints]
+
+
+@dataclass(frozen=True, slots=True)
+class SearchFallback:
+    """A choice within one plan."""
+
+    name: str
+    choose: Callable[[PlanQuery, Search], Preview]
+    """Searches with variants of the query, and returns the preview of the best one."""
+    trim: Callable[[ModelCard, Placement, Sequence[NodeCard], int], Placement] | None = None
+    """The same choice for given seats, their nodes and the prefill chunk. None: such a placement keeps what it has."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolFallback:
+    """A way to find memory for the KV cache pool. Those that evict must come last."""
+
+    name: str
+    below_usual: bool
+    """The pool may be smaller than one usual context."""
+    evicts: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LastResort:
+    """Permits a `SearchFallback` that costs accuracy or much speed."""
+
+    name: str
+    permit: Permit
+    """Changes nothing if the constraints forbid it, or permit it already."""
+
+
+# --- optional parts -----------------------------------------------------------------------------
+
+
+def _choose_chunk(query: PlanQuery, search: Search) -> Preview:
+    """Where experts are uploaded, leave room for large prefill chunks, unless that is clearly slower or takes a further node."""
+    usual = search(query)
+    if not usual.plans or not uploads_experts((best := usual.plans[0]).placement) or best.placement == query.running:
+        return usual
+    if any(query.topology.by_id[node].prefill_chunk_tokens != PREFILL_CHUNK_TOKENS for node in best.placement.node_ids):
+        return usual
+    for tokens in (LARGEST_CHUNK_TOKENS, LARGEST_CHUNK_TOKENS // 2, LARGEST_CHUNK_TOKENS // 4):
+        if best.placement.chunk_tokens >= tokens:
+            break
+        roomy = search(replace(query, prefill_chunk_tokens=tokens))
+        uses_room = roomy.plans and roomy.plans[0].placement.chunk_tokens >= tokens
+        if uses_room and is_head_worth_it(roomy.plans[0], best):  # large chunks may cost as much as an MTP head
+            return roomy
+    return usual
+
+
+def _choose_snapshots(query: PlanQuery, search: Search) -> Preview:
+    """Leave room for snapshots, unless that is clearly slower."""
+    without = replace(query, snapshots=0)
+    if not query.card.needs_snapshots:
+        return search(without)
+
+    def is_worth_it(roomy: Plan, tight: Plan) -> bool:
+        return not worth_moving(roomy.objective_seconds, tight.objective_seconds)
+
+    return _with_part_or_without(search, replace(query, snapshots=USUAL_SNAPSHOTS), without, is_worth_it)
+
+
+def _choose_head(query: PlanQuery, search: Search) -> Preview:
+    """Leave room for the MTP head, unless that is clearly slower or takes a further node."""
+    if query.card.any_head is None:
+        return search(query)
+    without = replace(query, card=without_mtp(query.card))
+    if not any(node.uses_mtp for node in query.topology.nodes):
+        return search(without)
+    return _with_part_or_without(search, query, without, is_head_worth_it)
+
+
+def _with_part_or_without(
+    search: Search, with_part: PlanQuery, without: PlanQuery, is_worth_it: Callable[[Plan, Plan], bool]
+) -> Preview:
+    roomy = search(with_part)
+    if roomy.plans and all(each.constraint != "memory" for each in roomy.refusals):
+        return roomy  # every node holds it alone
+    tight = search(without)
+    return roomy if roomy.plans and (not tight.plans or is_worth_it(roomy.plans[0], tight.plans[0])) else tight
+
+
+def _trim_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> Placement:
+    # Adding a head would make a repair load the last stage again.
+    return with_head(card, placement, nodes, chunk_tokens) if placement.mtp else placement
+
+
+def _choose_encoder(query: PlanQuery, search: Search) -> Preview:
+    """Place the vision encoder if the workload has images, if it runs already, or if it costs text little."""
+    card, workload, engine = query.card, query.workload, query.constraints.engine
+    if card.vision is None and not workload.images:
+        return search(query)
+    runs_already = query.running is not None and query.running.vision
+    if workload.images and not runs_already:
+        query = replace(query, running=None)
+    without = replace(query, card=with_vision(card, wanted=False))
+    current = [node for node in query.allowed_nodes if node.reads_images] or query.allowed_nodes
+    if why := vision.why_impossible(query.topology, card, current, current, (engine,) if engine else ()):
+        return preview_texts.refused("build", why) if workload.images else vision.for_text_only(search(without), why)
+    seeing = search(replace(query, card=with_vision(card, wanted=True)))
+    if workload.images or (runs_already and seeing.plans):
+        return seeing
+    text_only = search(without)
+    if seeing.plans and (not text_only.plans or vision.is_worth_it(seeing.plans[0], text_only.plans[0], workload)):
+        return seeing
+    return vision.for_text_only(text_only, vision.PLACED_ON_DEMAND if seeing.plans else vision.NO_ROOM)
+
+
+def _trim_encoder(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> Placement:
+    memory = memory_with_encoder(card, placement, nodes, chunk_tokens) if placement.vision else ()
+    return replace(placement, vision=False) if any(seat.shortfall_bytes for seat in memory) else placement
+
+
+def memory_with_encoder(
+    card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int
+) -> Sequence[SeatMemory]:
+    """The memory of the seats with the vision encoder, and without the parts that are given up before it."""
+    return memory_in_turn(card, replace(placement, vision=True, mtp=False, snapshots=0), nodes, chunk_tokens)
+
+
+# --- engines and formats ------------------------------------------------------------------------
+
+
+def _choose_engines(query: PlanQuery, search: Search) -> Preview:
+    """Run every seat with MLX, unless llama.cpp is needed or clearly faster."""
+    card, constraints = query.card, query.constraints
+    tried = combinations(card, query.topology.nodes, card.vision.engine if card.vision else constraints.engine)
+    if not tried:
+        return preview_texts.refused("engine", engine_texts.no_engine(card, constraints.engine))
+    if tried != [MLX_ALONE] and (
+        why := engine_texts.beyond_llama(card, query.workload.concurrency, constraints.strategy, constraints.channel)
+    ):
+        if MLX_ALONE not in tried:
+            return preview_texts.refused("engine", why)
+        tried = [MLX_ALONE]
+    previews = [search(replace(query, card=on_engines(card, each), engines=each)) for each in tried]
+    return best_engines(query.topology, previews)
+
+
+def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:
+    """With `disk_experts="now"`, leave experts on the disk if the model does not fit otherwise."""
+    card, constraints = query.card, query.constraints
+    is_permitted = constraints.disk_experts == "now"
+    in_memory = search(query.constrained(disk_experts="last") if is_permitted else query)
+    slots = slot_counts(card, query.topology.nodes)
+    if in_memory.plans or not (slots or (LLAMA_ENGINE in engines_of(card) and any(it.experts for it in card.layers))):
+        return in_memory
+    if is_permitted:
+        pipelines = replace(query, card=replace(card, tensor_degrees=()))
+        for count in dict.fromkeys([_most_slots(query, slots), slots[0]] if slots else [0]):
+            if (on_disk := search(replace(pipelines, expert_slots=count))).plans:
+                return on_disk
+    return with_disk_advice(
+        in_memory, query.topology, query.allowed_nodes, card, query.workload, constraints, query.prefill_chunk_tokens
+    )
+
+
+def _most_slots(query: PlanQuery, slots: range) -> int:
+    """The most that fit into all nodes together. With fewer, a search would leave some nodes' memory unused."""
+    staying = (node for node in query.allowed_nodes if not node.takes_nothing)
+    nodes = sorted(staying, key=lambda node: (-node.memory_free_bytes, node.node_id))
+    wanted = query.constraints.kv_cache
+    kv_format = DEFAULT_KV_FORMAT if wanted in ("", "auto") else wanted
+    pool = query.workload.context_tokens, query.workload.concurrency
+    terms = nodes, query.prefill_chunk_tokens, kv_format, replace(query.constraints, engine=DEFAULT_ENGINE)
+    count = bisect_left(slots, True, key=lambda each: not fits_in_order(query.card, *pool, *terms, each))
+    return slots[max(0, count - 1)]
+
+
+def _permit_disk_experts(constraints: Constraints) -> Constraints:
+    return replace(constraints, disk_experts="now") if constraints.disk_experts == "last" else constraints
+
+
+def _choose_activations(query: PlanQuery, search: Search) -> Preview:
+    """With `activations="auto"`, take the most exact encoding that is not clearly slower, and list the others."""
+    if query.constraints.activations != "auto":
+        return search(query)
+    previews = [search(query.constrained(activations=each)) for each in get_args(ActivationEncoding)]
+    found = [each for each in previews if each.plans]
+    if not found:
+        return previews[0]
+    chosen = found[0]
+    for each in found[1:]:
+        if worth_moving(chosen.plans[0].objective_seconds, each.plans[0].objective_seconds):
+            chosen = each
+    best = chosen.plans[0]
+    others = [
+        replace(each.plans[0], reason=plan_texts.other_encoding(best, each.plans[0]))
+        for each in found
+        if each.plans[0].placement.activations != best.placement.activations
+    ]
+    return replace(chosen, plans=(*chosen.plans[: MAX_PLANS - len(others)], *others))
+
+
+def _choose_kv_format(query: PlanQuery, search: Search) -> Preview:
+    """With `kv_cache="auto"`, take 8 bits if there is no plan with the default format."""
+    if query.constraints.kv_cache != "auto":
+        return search(query)
+    usual = search(query.constrained(kv_cache=""))
+    if usual.plans or not any(node.kv_formats for node in query.topology.nodes):
+        return usual
+    return _for_lack_of_memory(search(query.constrained(kv_cache="q8")), query.workload)
+
+
+def _for_lack_of_memory(in_8_bits: Preview, workload: Workload) -> Preview:
+    """The preview with the reason for its 8-bit KV cache, or with the note that this is not enough either."""
+    if in_8_bits.plans:
+        best, *others = in_8_bits.plans
+        why = f"the KV cache has 8 bits, because the model and {workload.pool_tokens:,} tokens do not fit with 16"
+        return replace(in_8_bits, plans=(replace(best, reason=f"{best.reason}; {why}"), *others))
+    first, *rest = in_8_bits.refusals
+    if any(seat.kv_format == "q8" for seat in first.memory):
+        first = replace(first, explanation=f"{first.explanation} The sizes are counted with the KV cache in 8 bits.")
+    return replace(in_8_bits, refusals=(first, *rest))
+
+
+def permit_8_bits(constraints: Constraints) -> Constraints:
+    """`constraints` with the permission for an 8-bit KV cache, unless they name a format."""
+    return replace(constraints, kv_cache=constraints.kv_cache or "auto")
+
+
+# --- the table ----------------------------------------------------------------------------------
+
+FALLBACKS = (
+    SearchFallback("smaller prefill chunks", _choose_chunk),
+    SearchFallback("fewer snapshots", _choose_snapshots, with_snapshots),
+    SearchFallback("no MTP head", _choose_head, _trim_head),
+    SearchFallback("another engine", _choose_engines),
+    SearchFallback("no vision encoder", _choose_encoder, _trim_encoder),
+    # These three need a permission in the constraints.
+    SearchFallback("experts on the disk", _choose_disk_experts),
+    SearchFallback("encoded activations", _choose_activations),
+    SearchFallback("8-bit KV cache", _choose_kv_format),
+    PoolFallback("a smaller pool", below_usual=False, evicts=False),
+    PoolFallback("evict idle models", below_usual=False, evicts=True),
+    PoolFallback("a pool below one context", below_usual=True, evicts=True),
+    LastResort("permit 8 bits", permit_8_bits),
+    LastResort("permit the disk", _permit_disk_experts),
+)
+
+
+def search_with_fallbacks(query: PlanQuery, search: Search) -> Preview:
+    """The preview of the variant of `query` that gives up the least. `search` plans one variant as it is."""
+    rows = _rows(SearchFallback)
+
+    def with_first(count: int, variant: PlanQuery) -> Preview:
+        return rows[count - 1].choose(variant, partial(with_first, count - 1)) if count else search(variant)
+
+    return with_first(len(rows), query)
+
+
+def trimmed(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> Placement:
+    """A posted, repaired or resized placement with the optional parts for which its `nodes` have the memory."""
+    largest, placement = placement.chunk_tokens, with_usual_chunk(placement)
+    for row in reversed(_rows(SearchFallback)):  # what is given up last gets its memory first
+        if row.trim:
+            placement = row.trim(card, placement, nodes, chunk_tokens)
+    return with_fitting_chunk(card, replace(placement, chunk_tokens=largest), nodes, chunk_tokens)
+
+
+def pool_steps(pools: Sequence[T], usual: int | None, *, evicts: bool) -> list[Sequence[T]]:
+    """The pools that are acceptable at each step that `evicts`, or at each that does not.
+
+    `pools` decrease in size, and the first `usual` of them (None: all) hold one usual context. Smaller ones are added one
+    by one. Within a step, no model is evicted only to get a larger pool.
+    """
+    usual = usual or len(pools)
+    return [
+        pools[:count]
+        for row in _rows(PoolFallback)
+        if row.evicts == evicts
+        for count in (range(usual + 1, len(pools) + 1) if row.below_usual else [usual])
+    ]
+
+
+def last_resort_permits() -> list[Permit]:
+    """The permissions to add, one after the other, while no pool fits even after evictions."""
+    return [row.permit for row in _rows(LastResort)]
+
+
+def with_last_resorts(constraints: Constraints) -> Constraints:
+    """`constraints` as they are at the end of the table."""
+    for permit in last_resort_permits():
+        constraints = permit(constraints)
+    return constraints
+
+
+def _rows(kind: type[T]) -> list[T]:
+    return [row for row in FALLBACKS if isinstance(row, kind)]

@@ -1,0 +1,474 @@
+"""Memory that one seat needs on its node: weights, KV caches, states, snapshots, a prefill chunk, the runner itself.
+
+`seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that
+is asked for a lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds`
+gives the same sum for any layer range of one model in constant time, for the searches; a property test
+checks that both agree. These sums are those of MLX; `llama_memory` has those of llama.cpp.
+
+The sessions share a KV pool of context × concurrency tokens, and one may take all of it. They need most when they have equal
+lengths, because sliding windows and recurrent states grow more slowly than a session. So that case is counted.
+
+The need is monotonic: a range that contains another never needs less. The searches rely on this.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate
+
+from meshinfer.planning.capacity.llama_memory import LlamaNeeds
+from meshinfer.planning.costs.work import recurrence_of
+from meshinfer.planning.model_card import (
+    CACHE_BLOCK_TOKENS,
+    MTP_WINDOW_TOKENS,
+    STATE_ELEMENT_BYTES,
+    LayerCard,
+    ModelCard,
+    with_kv_format,
+    with_vision,
+    without_mtp,
+)
+from meshinfer.planning.plan import SeatMemory
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS, LLAMA_ENGINE, Placement
+
+PREFILL_CHUNK_TOKENS = 512
+"""Used unless the caller passes another size; also the default of `config.Settings`."""
+
+DRAFT_CHUNK_TOKENS = 256
+"""The most tokens that a draft model prefills at once. Its sliding windows hold that many more."""
+
+DRAFT_WINDOW_TOKENS = 2048
+"""The most tokens in a draft model's KV cache. At 4,096, that of Qwen3-0.6B would be larger than its weights."""
+
+PROMPTS_AT_ONCE = 4
+"""The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first
+tokens of the others."""
+
+SAVED_STATES = 1
+"""Copies of one session's recurrent states from which speculative decoding rolls back rejected draft tokens."""
+_ROLLBACK_TOKENS = 16
+"""The longest speculative step (`pipeline.step_times.MOST_GUESSED` and one token)."""
+
+# For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
+# but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
+ASSUMED_MLP_RATIO = 4
+ASSUMED_HEAD_WIDTH = 64
+ASSUMED_CHANNEL_RATIO = 3
+"""Channels of a convolution per element of the hidden size: 2 to 3 in Qwen 3.5 and Nemotron-H."""
+
+_CONVOLUTION_ARRAYS = {"delta": (4, 13), "ssm": (6, 9), "conv": (5, 8), "scan": (12, 12)}
+"""By recurrence: what a layer holds per token, in arrays as wide as its convolution, with the CPU kernels and without."""
+_SSM_BLOCK_TOKENS, _SSM_MATRICES = 256, 8
+"""Without the CPU kernels, mlx-lm computes Mamba 2 in blocks, with this many matrices of tokens by tokens for each head."""
+
+_FUSED_HEAD_WIDTHS = frozenset({64, 80, 96, 128})
+"""Widths of heads for which both Metal and CUDA have a fused kernel for prefill. CUDA's also needs 16-bit floats."""
+_OWN_ATTENTION = frozenset({"gemma2", "olmo"})
+"""Types of models whose code in mlx-lm computes the scores itself."""
+_SAMPLING_BYTES_PER_LOGIT = 24
+"""Temporary arrays of sampling on a GPU, with all filters. Without filters they take 12."""
+
+
+def seat_memory(
+    card: ModelCard, placement: Placement, seat_index: int, node: NodeCard, prefill_chunk_tokens: int
+) -> SeatMemory:
+    """Memory that seat `seat_index` of `placement` needs on `node`, and what `node` has free.
+
+    `free_bytes` comes from the node's card. Memory of an older epoch's warm seat is not added to it: only
+    the caller knows whether that seat is freed before this one is loaded.
+    """
+    seat = placement.seats[seat_index]
+    card = with_draft_window(with_vision(card, wanted=placement.vision), [node])
+    prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
+    if placement.engine_of(seat) == LLAMA_ENGINE:
+        pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
+        card = card if placement.mtp else without_mtp(card)
+        return LlamaNeeds(card, *pool, placement.snapshots).seat_memory(seat.start, seat.end, seat.offload, node)
+    arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
+    card = with_kv_format(card, kv_format)
+    weights = card.weight_bytes(seat.start, seat.end, arithmetic)
+    if card.embedder:
+        sizes = weights, 0, card.embedder.working_bytes, node.runner_overhead_bytes, node.memory_free_bytes
+        return SeatMemory(node.node_id, *sizes, kv_format=placement.kv_format)
+    draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
+    has_head = placement.mtp and seat.end == card.layer_count
+    head_weights, head_cache = mtp_bytes(card, seat.start, arithmetic) if has_head else (0, 0)
+    terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
+    cache = cache_bytes(card, seat.start, seat.end, *terms)
+    snapshot = snapshot_bytes(card, seat.start, seat.end, placement.pool_tokens, arithmetic)
+    if seat.ranks > 1:
+        # mlx-lm shards the layers and their KV caches; every rank holds the whole embedding, norms and LM head.
+        layers = [layer.weights.resident(arithmetic) for layer in card.layers[seat.start : seat.end]]
+        weights += _bytes_per_rank(layers, seat.ranks) - sum(layers)
+        caches = (cache_bytes(card, layer, layer + 1, *terms) for layer in range(seat.start, seat.end))
+        cache = _bytes_per_rank(caches, seat.ranks)
+        tokens = placement.pool_tokens
+        parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
+        snapshot = _bytes_per_rank(parts, seat.ranks)
+    vision_weights, vision_working = vision_bytes(card, arithmetic) if seat.start == 0 else (0, 0)
+    slots = seat.offload.expert_slots
+    on_disk = sum(_disk_bytes(layer, arithmetic, slots) for layer in card.layers[seat.start : seat.end]) if slots else 0
+    weights += _read_buffer_bytes(card, arithmetic, slots) - on_disk
+    is_alone = seat.start == card.layer_count - 1 and seat.ranks == 1
+    working = activation_bytes(card, *terms, has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill)
+    return SeatMemory(
+        node_id=node.node_id,
+        weight_bytes=weights + draft_weights + head_weights + vision_weights,
+        cache_bytes=cache + draft_cache + head_cache + placement.snapshots * snapshot,
+        activation_bytes=vision_working + working,
+        overhead_bytes=node.runner_overhead_bytes,
+        free_bytes=node.memory_free_bytes,
+        state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
+        snapshot_bytes=placement.snapshots * snapshot,
+        kv_format=card.kv_format,
+        disk_bytes=on_disk,
+    )
+
+
+def _disk_bytes(layer: LayerCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+    """The experts of a layer that have no slot. Without slots, all are in memory."""
+    size = max(0, layer.experts - expert_slots) * layer.expert.resident(arithmetic) if expert_slots else 0
+    return min(size, layer.weights.resident(arithmetic))
+
+
+def _read_buffer_bytes(card: ModelCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+    return EXPERT_READ_BUFFERS * max(layer.expert.resident(arithmetic) for layer in card.layers) if expert_slots else 0
+
+
+def with_usable(node: NodeCard, change: Callable[[str, int], int]) -> NodeCard:
+    """`node` with the usable memory of each pool replaced by `change` of (pool, usable bytes)."""
+    pools = tuple(replace(each, usable_bytes=max(0, change(each.pool, each.usable_bytes))) for each in node.pools)
+    return replace(node, memory_usable_bytes=max(0, change(MAIN_POOL, node.memory_usable_bytes)), pools=pools)
+
+
+def beside(node: NodeCard, memory: SeatMemory) -> NodeCard:
+    """`node` as a further seat sees it when a seat with this memory is there."""
+    needs = memory.needs
+    return with_usable(node, lambda pool, usable: usable - needs.get(pool, 0))
+
+
+def with_room_for(node: NodeCard, memory: SeatMemory) -> NodeCard:
+    """`node` with at least this memory free."""
+    promised = Counter[str]({MAIN_POOL: node.memory_promised_bytes})
+    for seat in node.seats:
+        promised.update(dict(seat.pool_bytes))
+    needs = memory.needs
+    return with_usable(
+        node, lambda pool, usable: max(usable, promised[pool] + needs[pool]) if pool in needs else usable
+    )
+
+
+def with_draft_window(card: ModelCard, nodes: Iterable[NodeCard]) -> ModelCard:
+    """`card` with its draft model's context limited to the window, unless one of `nodes` runs an earlier release."""
+    if card.draft is None or any(node.speculates is None for node in nodes):
+        return card
+    tokens = min(DRAFT_WINDOW_TOKENS, card.draft.max_context_tokens or DRAFT_WINDOW_TOKENS)
+    return replace(card, draft=replace(card.draft, max_context_tokens=tokens))
+
+
+def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+    """Weights and KV caches of the draft model, which the first stage holds as well: it drafts for one session at a time.
+
+    Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
+    is counted with it, though only the first one has it. `with_draft_window` limits its context.
+    While it drafts, it keeps a copy of its recurrent states and sliding windows.
+    """
+    if (draft := card.draft) is None or draft.is_separate_head:
+        return 0, 0
+    tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
+    layers = draft.layer_count
+    cache = cache_bytes(draft, 0, layers, tokens, 1, arithmetic, DRAFT_CHUNK_TOKENS)  # with the copy of the states
+    saved_windows = snapshot_bytes(draft, 0, layers, tokens, arithmetic) - draft.state_bytes(0, layers)
+    return draft.weight_bytes(0, layers, arithmetic), cache + saved_windows
+
+
+def vision_bytes(card: ModelCard, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+    """Weights and working memory of the vision encoder. Steps run while an image is half encoded, so their peaks add up."""
+    return (card.vision.weights.resident(arithmetic), card.vision.working_bytes) if card.vision else (0, 0)
+
+
+def mtp_bytes(card: ModelCard, start: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+    """Weights and KV cache of the MTP head, on a last stage that begins with layer `start`. It drafts for one session at a time.
+
+    It keeps the hidden states of its window, which are there twice while the window moves. Every rank of a tensor group is
+    counted with it, though only the first one has it.
+    """
+    if card.mtp is None:
+        return 0, 0
+    embedding = card.embedding.resident(arithmetic) if start and not card.tied_embeddings else 0
+    elements = (card.mtp.kv_elements_per_token + 2 * card.hidden_size) * (MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS)
+    return card.mtp.weights.resident(arithmetic) + embedding, elements * card.element_bytes(arithmetic)
+
+
+def cache_bytes(
+    card: ModelCard,
+    start: int,
+    end: int,
+    context_tokens: int,
+    concurrency: int,
+    arithmetic: bool | Arithmetic,
+    prefill_chunk_tokens: int,
+) -> int:
+    """Peak size of the KV caches and recurrent states of layers `[start, end)`, which they reach during prefill.
+
+    The cache of a sliding window holds the window and one prefill chunk until the next step trims it
+    (mlx-lm's `RotatingKVCache`): with a window of 128 tokens and chunks of 512, five times the window.
+    """
+    # A batch is cut to its longest session when one joins or leaves, and grows from there by whole blocks. So it ends up to a
+    # block above the context, on average half a block.
+    above = CACHE_BLOCK_TOKENS // 2 if concurrency > 1 else 0
+    more = 0
+    for layer in card.layers[start:end]:
+        untrimmed = max(0, min(prefill_chunk_tokens, context_tokens - layer.kv_tokens_limit))
+        more += card.kv_bytes(layer.kv_elements_per_token, arithmetic) * (untrimmed if layer.kv_tokens_limit else above)
+    full = card.cache_bytes(start, end, context_tokens, concurrency, arithmetic)
+    return full + SAVED_STATES * card.state_bytes(start, end) + more * concurrency
+
+
+def snapshot_bytes(card: ModelCard, start: int, end: int, pool_tokens: int, arithmetic: bool | Arithmetic) -> int:
+    """Size of one snapshot of layers `[start, end)`: the recurrent states and sliding windows of one session."""
+    windows = sum(
+        card.kv_bytes(layer.kv_elements_per_token, arithmetic) * min(layer.kv_tokens_limit, pool_tokens)
+        for layer in card.layers[start:end]
+    )
+    return windows + card.state_bytes(start, end)
+
+
+def _bytes_per_rank(layer_bytes: Iterable[int], ranks: int) -> int:
+    """Bytes that one of `ranks` tensor ranks holds, each layer rounded up."""
+    return sum(-(-layer // ranks) for layer in layer_bytes)
+
+
+def activation_bytes(
+    card: ModelCard,
+    context_tokens: int,
+    concurrency: int,
+    arithmetic: bool | Arithmetic,
+    prefill_chunk_tokens: int,
+    *,
+    has_only_last_layer: bool = False,
+    lacks_fused_prefill: bool = False,
+) -> int:
+    """Peak of one prefill step above weights and KV caches.
+
+    With the CPU kernels it is the larger one of
+    - the arrays of an MLP (`ModelCard.prefill_elements_per_token`). The model's last layer runs no MLP for a prompt: a stage with
+      only this layer holds its input, a normalised copy, keys and values;
+    - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`), and the record of a speculative step.
+    scripts/bench/memory.py compares the whole need with the peaks of runners.
+
+    Other engines hold more at once, and are not measured as closely. They are counted with the sum of
+    - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
+    - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (`fuses_attention`).
+      Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
+    - the second copy of a cache.
+
+    A recurrent layer may need more than MLP and attention (`_recurrent_bytes`).
+    Attention that cannot read a KV cache as it is stored also holds one layer's keys and values in the engine's type.
+
+    Decoding needs less, unless a GPU samples a large vocabulary for many sessions. Logits are computed for the
+    last position only: 4 V bytes per session.
+    """
+    arithmetic = Arithmetic(arithmetic)
+    element = card.element_bytes(arithmetic)
+    chunk = min(prefill_chunk_tokens, context_tokens)
+    # Most layers of a model are equal, and often the same object.
+    distinct = {id(layer): index for index, layer in enumerate(card.layers)}
+    growth = max(
+        card.cache_bytes(index, index + 1, context_tokens, concurrency, arithmetic) for index in distinct.values()
+    )
+    recurrent = max(_recurrent_bytes(card, card.layers[index], arithmetic, chunk) for index in distinct.values())
+    if arithmetic is Arithmetic.FLOAT32_OVER_STORED and card.prefill_elements_per_token:
+        elements = card.prefill_elements_per_token
+        if has_only_last_layer:
+            elements = min(elements, 2 * card.hidden_size + card.layers[-1].kv_elements_per_token)
+        peak = max(elements * chunk * element, growth + _recorded_elements(card) * element, recurrent)
+    else:
+        inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
+        heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
+        # A GPU queues the next operations before it frees the inputs of one, so masked and unmasked scores coexist.
+        copies = (
+            0 if fuses_attention(card, arithmetic, lacks_fused_prefill) else 1 if arithmetic.converts_weights else 2
+        )
+        scores = copies * heads * chunk * context_tokens * element
+        peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
+        # Each expert's input and output. Up to the usual chunk the margins cover them, and earlier releases plan without.
+        routed = 2 * max(card.layers[index].experts_per_token for index in distinct.values()) * card.hidden_size
+        peak += routed * max(0, chunk - PREFILL_CHUNK_TOKENS) * element
+    if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
+        decoded = with_kv_format(card, "f32")
+        peak += max(
+            decoded.cache_bytes(at, at + 1, context_tokens, concurrency, arithmetic) for at in distinct.values()
+        )
+    if arithmetic is Arithmetic.AS_STORED:
+        peak = max(peak, _SAMPLING_BYTES_PER_LOGIT * card.vocab_size * concurrency)
+    logits = 4 * card.vocab_size * concurrency
+    # Plus 10 % for allocator rounding, norms and rotary tables, which the sum leaves out.
+    return (peak + logits) * 11 // 10
+
+
+def _recurrent_bytes(card: ModelCard, layer: LayerCard, arithmetic: Arithmetic, chunk_tokens: int) -> int:
+    """Peak of a prefill chunk in the recurrent part of a layer, with the new state."""
+    name = recurrence_of(layer)
+    if name not in _CONVOLUTION_ARRAYS:
+        return 0
+    channels = layer.convolution_channels or (1 if name == "conv" else ASSUMED_CHANNEL_RATIO) * card.hidden_size
+    arrays = _CONVOLUTION_ARRAYS[name][not arithmetic.has_kernels]
+    size = (arrays * channels + 2 * card.hidden_size) * chunk_tokens * card.element_bytes(arithmetic)
+    floats = layer.state_elements * (1 + chunk_tokens if name == "scan" else 1)  # MLX computes a loop's outputs last
+    if name == "ssm" and not arithmetic.has_kernels:
+        heads = layer.state_heads or channels // ASSUMED_HEAD_WIDTH
+        floats += _SSM_MATRICES * heads * min(chunk_tokens, _SSM_BLOCK_TOKENS) ** 2
+    return size + STATE_ELEMENT_BYTES * floats
+
+
+def _recorded_elements(card: ModelCard) -> int:
+    """What recurrent layers keep of a speculative step for its rollback: input, output and up to three projections."""
+    widths = (
+        3 * layer.convolution_channels + 2 * card.hidden_size for layer in card.layers if layer.convolution_channels
+    )
+    return _ROLLBACK_TOKENS * sum(widths)
+
+
+def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:
+    """Whether the attention of the CPU kernels is the only reader of the model's KV caches."""
+    # With latent attention, each head computes with more numbers than the whole layer stores for a token.
+    is_latent = any(
+        layer.attention_flops_per_pair > 2 * card.attention_heads * layer.kv_elements_per_token > 0
+        for layer in card.layers
+    )
+    return arithmetic.has_kernels and not is_latent and card.model_type not in _OWN_ATTENTION
+
+
+def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic, lacks_fused_prefill: bool = False) -> bool:
+    """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory.
+
+    `lacks_fused_prefill` is the property of the node's card.
+    """
+    arithmetic = Arithmetic(arithmetic)
+    if card.extra:  # these models hold an indexer's scores, or a bias, for each head and pair of tokens
+        return False
+    if arithmetic is not Arithmetic.AS_STORED:
+        return arithmetic.has_kernels
+    pair_flops = {layer.attention_flops_per_pair for layer in card.layers} - {0}
+    if lacks_fused_prefill and any(layer.kv_elements_per_token for layer in card.layers):
+        return False
+    if not pair_flops or not card.attention_heads:
+        return True  # no attention, or the card lacks the data
+    widths = {flops / (4 * card.attention_heads) for flops in pair_flops}
+    return widths <= _FUSED_HEAD_WIDTHS and card.float_bytes_per_element == 2 and card.model_type not in _OWN_ATTENTION
+
+
+@dataclass(frozen=True, slots=True)
+class RangeNeeds:
+    """Memory needs of every layer range of a model on one kind of engine, without the runner's overhead."""
+
+    layers: tuple[int, ...]
+    """Prefix sums: bytes (weights and KV caches) of the layers before each position, `layer_count + 1` of them."""
+    first_bytes: int
+    """What the first stage holds in addition to its layers: the embedding, and any draft model and vision encoder."""
+    last_bytes: int
+    """What the last stage holds in addition to its layers: final norm, LM head and MTP head, and the embedding if they need it."""
+    shared_bytes: int
+    """The part of `last_bytes` that a node with all layers holds only once: the embedding."""
+    everywhere_bytes: int
+    """What every stage holds in addition to its layers, activations included."""
+    spared_bytes: int = 0
+    """The part of `everywhere_bytes` that a stage with only the last layer does not need."""
+
+    @classmethod
+    def of(
+        cls,
+        card: ModelCard,
+        context_tokens: int,
+        concurrency: int,
+        arithmetic: bool | Arithmetic,
+        prefill_chunk_tokens: int,
+        ranks: int = 1,
+        snapshots: int = 0,
+        expert_slots: int = 0,
+        lacks_fused_prefill: bool = False,
+    ) -> RangeNeeds:
+        """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
+        prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
+        embedding = card.embedding.resident(arithmetic)
+        tied = embedding if card.tied_embeddings or card.mtp else 0
+        # Most layers of a model are equal, so each distinct one is computed once.
+        bytes_of: dict[LayerCard, int] = {}
+        for index, layer in enumerate(card.layers):
+            if layer not in bytes_of:
+                cache = cache_bytes(
+                    card, index, index + 1, context_tokens, concurrency, arithmetic, prefill_chunk_tokens
+                )
+                weights = layer.weights.resident(arithmetic) - _disk_bytes(layer, arithmetic, expert_slots)
+                snapshot = snapshot_bytes(card, index, index + 1, context_tokens * concurrency, arithmetic)
+                bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
+        per_layer = (bytes_of[layer] for layer in card.layers)
+        terms = (card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
+        working = partial(activation_bytes, *terms, lacks_fused_prefill=lacks_fused_prefill)
+        activations = working()
+        return cls(
+            layers=tuple(accumulate(per_layer, initial=0)),
+            first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic) + vision_bytes(card, arithmetic)),
+            last_bytes=card.head.resident(arithmetic) + tied + sum(mtp_bytes(card, 0, arithmetic)),
+            shared_bytes=tied,
+            everywhere_bytes=card.every_stage.resident(arithmetic)
+            + activations
+            + _read_buffer_bytes(card, arithmetic, expert_slots),
+            spared_bytes=activations - working(has_only_last_layer=ranks == 1),
+        )
+
+    def need(self, start: int, end: int) -> int:
+        """Bytes of a seat that holds layers `[start, end)`."""
+        total = self.layers[end] - self.layers[start] + self.everywhere_bytes
+        if start == 0:
+            total += self.first_bytes
+        if end == len(self.layers) - 1:
+            total += self.last_bytes
+            if start == 0:
+                total -= self.shared_bytes
+            if start == end - 1:
+                total -= self.spared_bytes
+        return total
+
+
+@dataclass(frozen=True, slots=True)
+class NodeCapacity:
+    """The free memory of one node, and what each layer range of a model would need of it."""
+
+    needs: RangeNeeds
+    overhead_bytes: int
+    free_bytes: int
+    reach: Mapping[int, int] | None = None
+    """By first layer, the furthest end of a seat, if the sums only estimate that: on a node with several pools or engines."""
+    may_be_first: bool = True
+    """False if the node cannot run the vision encoder."""
+
+    def need(self, start: int, end: int) -> int:
+        """Bytes of a seat that holds layers `[start, end)`, its runner's overhead included."""
+        return self.needs.need(start, end) + self.overhead_bytes
+
+    def share(self, start: int, end: int) -> int:
+        """The seat's need as a fraction of the free memory, in units of 1/`FULL`, rounded up.
+
+        An integer, so that all nodes compute the same.
+        """
+        share = -(-self.need(start, end) * FULL // max(1, self.free_bytes))
+        if self.reach is None and self.may_be_first:
+            return share
+        return min(share, FULL) if self.fits(start, end) else max(share, FULL + 1)
+
+    def fits(self, start: int, end: int) -> bool:
+        if start == 0 and not self.may_be_first:
+            return False
+        return self.need(start, end) <= self.free_bytes if self.reach is None else end <= self.reach[start]
+
+
+FULL = 1 << 20
+"""The value of `NodeCapacity.share` for a seat that needs all free memory."""

@@ -1,0 +1,179 @@
+"""Sizes of an instance's KV cache pool: which ones to try, and the longest conversation that the mesh can hold. Pure.
+
+The pool has `context_tokens × concurrency` tokens, and one session may take all of it. So a smaller pool keeps its slots
+for concurrent sessions and reserves fewer tokens for each. A single slot is tried before the pool falls below one
+usual context, and last: it saves the padding of batches, and the sliding windows and recurrent states of the other slots.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from itertools import islice, permutations
+
+from meshinfer.planning.capacity.llama_memory import LlamaNeeds
+from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, with_draft_window
+from meshinfer.planning.devices.disk_experts import slot_counts
+from meshinfer.planning.devices.engines import Engines, combinations, engines_on, on_engines
+from meshinfer.planning.devices.offloads import Offloads
+from meshinfer.planning.model_card import ModelCard, with_kv_format, without_mtp
+from meshinfer.planning.search.cut_points import boundaries, furthest
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
+from meshinfer.topology.placement import LLAMA_ENGINE
+
+HEADROOM_TOKENS = 256
+"""Space for the response that a session should have when it starts. A longer response grows the pool later."""
+CONTEXT_STEP = 256
+"""Granularity in tokens. A finer one would be lost in the fluctuation of free memory."""
+GROWTH = 2
+"""A pool grows to this multiple of what is needed, if memory allows. Raising it takes memory from other models; lowering it
+pauses the instance's sessions more often."""
+LONGEST_CONTEXT = 2**20
+"""The limit for models whose config names none."""
+_ANY = Constraints()
+_MOST_ORDERS = 6
+"""Orders that `fits_in_some_order` tries: all, for three nodes."""
+
+
+def context_limit(card: ModelCard) -> int:
+    """The longest conversation that the model supports."""
+    return card.max_context_tokens or LONGEST_CONTEXT
+
+
+def pool_sizes(workload: Workload, tokens: int, limit: int) -> list[Workload]:
+    """Reservations like `workload` whose pool holds `tokens`, in the order of preference.
+
+    The first is `workload` itself if that is large enough. `limit` is the model's context limit.
+    """
+    first = workload.pool_tokens
+    if tokens > first:
+        first = min(GROWTH * tokens, max(limit, tokens))
+    halves = (first >> shift for shift in range(1, first.bit_length()))
+    sizes = {first, *halves, tokens * 5 // 4, tokens + HEADROOM_TOKENS, tokens}
+    descending = sorted((size for size in sizes if max(1, tokens) <= size <= first), reverse=True)
+    found = [with_pool(workload, size, limit) for size in descending]
+    one_slot = replace(workload, concurrency=1)
+    if workload.concurrency > 1:
+        # The usual context in one slot comes before smaller pools with all slots.
+        at = sum(each.pool_tokens >= workload.context_tokens for each in found)
+        found[at:at] = [one_slot] if tokens <= workload.context_tokens else []
+        found.append(with_pool(one_slot, max(1, tokens), limit))
+    return [each for each in dict.fromkeys(found) if each.pool_tokens >= tokens]
+
+
+def with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
+    """`workload` with the same slots and the smallest pool of at least `pool_tokens`, as far as `limit` allows."""
+    context = -(-pool_tokens // (workload.concurrency * CONTEXT_STEP)) * CONTEXT_STEP
+    most = workload.context_tokens if pool_tokens <= workload.pool_tokens else limit
+    return replace(workload, context_tokens=min(context, most))
+
+
+def longest_context(
+    card: ModelCard,
+    nodes: Iterable[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
+) -> int:
+    """The longest single conversation that the free memory of `nodes` holds, up to the model's limit. 0: none."""
+    able = (node for node in nodes if engines_on(node, card))
+    largest_first = sorted(able, key=lambda node: -node.memory_free_bytes)[: card.layer_count]
+    limit = context_limit(card)
+    above = Workload(limit + CONTEXT_STEP, 1)
+    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens, kv_format, constraints))
+
+
+def context_that_fits(
+    card: ModelCard,
+    workload: Workload,
+    nodes: Sequence[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
+) -> int:
+    """Longest context below that of `workload` with which `nodes`, in this order, hold the model. 0: none.
+
+    Only this order is tried, so another may allow a slightly longer context. Memory grows with the context, so a binary
+    search finds the limit: 4 steps for 4096 tokens, 23 for 2³¹.
+    """
+
+    def is_too_long(steps: int) -> bool:
+        return not fits_in_order(
+            card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens, kv_format, constraints
+        )
+
+    shorter = range(1, -(-workload.context_tokens // CONTEXT_STEP))
+    return CONTEXT_STEP * bisect_left(shorter, True, key=is_too_long)
+
+
+def fits_in_some_order(
+    card: ModelCard,
+    context_tokens: int,
+    nodes: Iterable[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat,
+    constraints: Constraints,
+) -> bool:
+    """`fits_in_order` for one conversation, with the largest nodes first and with a few other orders."""
+    able = (node for node in nodes if engines_on(node, card))
+    largest = sorted(able, key=lambda node: (-node.memory_free_bytes, node.node_id))[: card.layer_count]
+    orders = islice(permutations(largest), _MOST_ORDERS)
+    terms = prefill_chunk_tokens, kv_format, constraints
+    return any(fits_in_order(card, context_tokens, 1, order, *terms) for order in orders)
+
+
+def fits_in_order(
+    card: ModelCard,
+    context_tokens: int,
+    concurrency: int,
+    nodes: Sequence[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
+    expert_slots: int = 0,
+) -> bool:
+    """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
+    not. Of `constraints`, only the engine and experts on the disk count. MLX then has `expert_slots`, or the fewest.
+    """
+    slots = expert_slots or min(slot_counts(card, nodes), default=0) if constraints.disk_experts else 0
+    card = replace(without_mtp(card), vision=None)  # a placement can do without them
+    card = with_draft_window(card, nodes)
+
+    @cache
+    def needs(arithmetic: Arithmetic, stored: KvFormat, lacks_fused_prefill: bool) -> RangeNeeds:
+        return RangeNeeds.of(
+            with_kv_format(card, stored),
+            context_tokens,
+            concurrency,
+            arithmetic,
+            prefill_chunk_tokens,
+            expert_slots=slots,
+            lacks_fused_prefill=lacks_fused_prefill,
+        )
+
+    @cache
+    def llama_needs() -> LlamaNeeds:
+        return LlamaNeeds(card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
+
+    def furthest_end(node: NodeCard, engine: str, bounds: Sequence[int], start: int) -> int:
+        if engine == LLAMA_ENGINE:
+            fits = partial(
+                Offloads(llama_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
+            )
+            return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
+        own = needs(node.arithmetic, node.kv_format_for(kv_format), node.lacks_fused_prefill)
+        return furthest(NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes), bounds)[start]
+
+    def fits_with(engines: Engines) -> bool:
+        bounds, reached = boundaries(on_engines(card, engines)), 0
+        for node in nodes:
+            ends = [furthest_end(node, engine, bounds, reached) for engine in engines_on(node, card, engines)]
+            reached = max(ends, default=reached)
+        return reached == len(bounds) - 1
+
+    return any(map(fits_with, combinations(card, nodes, constraints.engine)))

@@ -1,0 +1,138 @@
+"""Room for a conversation to grow: the KV cache pool that a placement's seats could hold with the layers that they have. Pure.
+
+The fastest cut fills the fastest node, so a longer context would move layers. At 20 to 150 GB that takes minutes. `with_room`
+therefore searches with a larger pool, and gives the seats that it finds the pool that was asked for. No memory is reserved.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit, with_pool
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
+from meshinfer.planning.costs.chunks import uploads_experts, with_usual_chunk
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.planner import plan_for
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.search.placement_check import validate_placement
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import Placement
+
+AGENT_TOKENS = 65_536
+"""A coding agent's context. Room for it may cost `cost.HYSTERESIS` of the speed, and a split model a further node."""
+AMPLE_TOKENS = 131_072
+AMPLE_SLOWDOWN = 1.05
+"""What further room, up to `AMPLE_TOKENS`, may cost a split model."""
+NEEDED_SLOWDOWN = 2.0
+"""What room for a context that the model has needed may cost. Raising it lets one long document slow down all later chats."""
+SEARCHES = 6
+"""For each goal. Every one halves the uncertainty, to 1,500 tokens in the end."""
+_USUAL_POOL_TOKENS = Workload().pool_tokens
+
+
+def grown(
+    placement: Placement, tokens: int, nodes: Sequence[NodeCard], card: ModelCard, chunk_tokens: int
+) -> Placement:
+    """`placement` with a pool of `tokens`, or as near as `nodes` allow. Its own memory must be free on them.
+
+    It keeps the usual snapshots, its MTP head and its vision encoder, and its large chunks if it uploads experts.
+    """
+    kept = replace(placement, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+    least = kept if uploads_experts(kept) else with_usual_chunk(kept)
+    most = with_pool(Workload(placement.context_tokens, placement.concurrency), tokens, context_limit(card))
+    contexts = range(most.context_tokens, placement.context_tokens, -CONTEXT_STEP)
+
+    def fits(context: int) -> bool:
+        memory = memory_in_turn(card, replace(least, context_tokens=context), nodes, chunk_tokens)
+        return not any(seat.shortfall_bytes for seat in memory)
+
+    index = 0 if contexts and fits(contexts[0]) else bisect_left(contexts, True, key=fits)
+    return replace(kept, context_tokens=contexts[index]) if index < len(contexts) else placement
+
+
+def room_tokens(query: PlanQuery, placement: Placement, most: int) -> int:
+    """The longest conversation, up to `most`, for which `placement` loses nothing."""
+    return min(most, grown(placement, most, query.topology.nodes, query.card, query.prefill_chunk_tokens).pool_tokens)
+
+
+def checked(query: PlanQuery, placement: Placement) -> Plan | None:
+    """`placement` with its prediction for the query's workload. None if it is impossible."""
+    verdict = validate_placement(
+        placement,
+        query.topology,
+        query.card,
+        may_fetch=query.may_fetch,
+        prefill_chunk_tokens=query.prefill_chunk_tokens,
+        workload=query.workload,
+    )
+    return verdict if isinstance(verdict, Plan) else None
+
+
+def with_room(query: PlanQuery, fastest: Plan, needed_tokens: int = 0) -> Plan:
+    """The plan with the most room that is nearly as fast as `fastest`. Room for `needed_tokens` may cost more."""
+
+    def is_bearable(plan: Plan, _tokens: int) -> bool:
+        return plan.objective_seconds <= NEEDED_SLOWDOWN * fastest.objective_seconds
+
+    limit = context_limit(query.card)
+    base = _roomiest(query, fastest, min(needed_tokens, limit), is_bearable, searches=1)
+    is_split = len(base.placement.node_ids) > 1
+    # A whole model reloads from its own disk, so it gives up no speed for less than the goal.
+    searches = SEARCHES if is_split else 1
+    roomy = _roomiest(query, base, min(AGENT_TOKENS, limit), partial(_is_worth_room, base), searches)
+    if not is_split or room_tokens(query, roomy.placement, AGENT_TOKENS) < AGENT_TOKENS:
+        return roomy
+
+    def costs_little(plan: Plan, tokens: int) -> bool:
+        return plan.objective_seconds <= AMPLE_SLOWDOWN * roomy.objective_seconds and _is_worth_room(base, plan, tokens)
+
+    same_nodes = query.constrained(nodes=roomy.placement.node_ids)
+    return _roomiest(same_nodes, roomy, min(AMPLE_TOKENS, limit), costs_little, SEARCHES)
+
+
+def _is_worth_room(fastest: Plan, roomy: Plan, tokens: int) -> bool:
+    """Whether to prefer `roomy`, which can grow to `tokens`."""
+    old, new = fastest.placement, roomy.placement
+    if new.mtp < old.mtp:
+        return False
+    # Each further node is one more that must stay awake, and one less that can take over.
+    if len(new.node_ids) > len(old.node_ids) and (len(old.node_ids) == 1 or tokens <= _USUAL_POOL_TOKENS):
+        return False
+    assert fastest.prediction is not None
+    is_recut = len(old.node_ids) > 1 and ({*new.node_ids}, {*new.engines}) == ({*old.node_ids}, {*old.engines})
+    if is_recut and any(stage.assumed for stage in fastest.prediction.stages):
+        return True  # an unmeasured node is assumed to be slow, which must not decide a cut that stays
+    return not worth_moving(roomy.objective_seconds, fastest.objective_seconds)
+
+
+def _roomiest(query: PlanQuery, best: Plan, goal: int, accepts: Callable[[Plan, int], bool], searches: int) -> Plan:
+    """The accepted plan with the most room up to `goal`, by bisection from that of `best`."""
+    query = replace(query, running=None).constrained(kv_cache=best.placement.kv_cache)
+    reached, tokens = room_tokens(query, best.placement, goal), goal
+    for _ in range(searches):
+        if reached >= tokens:
+            break
+        if (plan := _with_room_for(query, best.placement, tokens)) and accepts(plan, tokens):
+            best, reached = plan, max(tokens, room_tokens(query, plan.placement, goal))
+        else:
+            goal = tokens
+        tokens = (reached + goal) // 2
+    return best
+
+
+def _with_room_for(query: PlanQuery, like: Placement, tokens: int) -> Plan | None:
+    """The best seats for a pool of `tokens`. They get the pool of `like`, and its optional parts as far as those fit."""
+    found = plan_for(replace(query, workload=with_pool(query.workload, tokens, context_limit(query.card)))).plans
+    parts = {"context_tokens": like.context_tokens, "mtp": like.mtp, "vision": like.vision}
+    if not found:
+        return None
+    seats = found[0].placement
+    chunk_tokens = seats.chunk_tokens if uploads_experts(seats) else max(seats.chunk_tokens, like.chunk_tokens)
+    return checked(query, replace(seats, chunk_tokens=chunk_tokens, **parts))

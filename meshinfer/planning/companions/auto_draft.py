@@ -1,0 +1,177 @@
+"""Which models suit as automatic draft models, and whether a finished plan has the memory for one. Pure.
+
+No search, repair or standby counts `Placement.auto_draft`, so it cannot change nodes, engines or formats. It is added to a
+plan at the end, in the first of these ways that works:
+
+    1. in free memory, or in that of snapshots beyond the usual ones
+    2. with shifted cuts, if the model has no cut yet
+    3. in the part of the KV cache pool that no conversation needs
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import replace
+from difflib import SequenceMatcher
+
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.capacity.memory import DRAFT_WINDOW_TOKENS, seat_memory, with_usable
+from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit
+from meshinfer.planning.capacity.room import AMPLE_SLOWDOWN, AMPLE_TOKENS, checked, room_tokens
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
+from meshinfer.planning.devices.engines import MLX_ALONE, engines_on
+from meshinfer.planning.failover.repair import with_fitted_cuts
+from meshinfer.planning.files.downloads import fetch_rates, fetches, load_seconds
+from meshinfer.planning.model_card import ModelCard, with_draft
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.search.settling import can_shift
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, AutoDraft, Placement
+
+LARGEST_SHARE = 1 / 8
+"""Of the bytes that the model reads per token. Four draft tokens then cost half a step, which is most of their gain."""
+BEST_SHARE = 1 / 40
+"""A smaller draft model saves little more time, and has a lower acceptance rate."""
+COPY_SECONDS = 5.0
+"""The predicted time that copying a draft model may add to a load, unless `LOAD_SHARE` allows more."""
+LOAD_SHARE = 0.1
+_PADDING_TOKENS = 1024
+"""Models of one family pad their embeddings differently."""
+_AS_IN_FILES = Arithmetic.FLOAT32_OVER_STORED
+
+
+def bytes_per_token(card: ModelCard) -> int:
+    """The weights that one decode step reads: the layers without inactive experts, and the LM head."""
+    inactive = sum((each.experts - each.experts_per_token) * each.expert.resident(_AS_IN_FILES) for each in card.layers)
+    read = [*(each.weights for each in card.layers), card.head, *([card.embedding] if card.tied_embeddings else [])]
+    return max(1, sum(each.resident(_AS_IN_FILES) for each in read) - inactive)
+
+
+def suitable_drafts(card: ModelCard, stored: Iterable[ModelCard]) -> list[ModelCard]:
+    """The separate heads and small models that suit `card`, best first. Their tokenizers remain to be compared."""
+
+    def share(draft: ModelCard) -> float:
+        return bytes_per_token(draft) / bytes_per_token(card)
+
+    def suits(draft: ModelCard) -> bool:
+        try:
+            with_draft(card, draft)
+        except BadInput:
+            return False
+        if draft.is_separate_head:
+            return not card.engines and card.mtp is None
+        is_alike = abs(draft.vocab_size - card.vocab_size) <= _PADDING_TOKENS
+        return is_alike and not draft.embedder and share(draft) <= LARGEST_SHARE
+
+    def rank(draft: ModelCard) -> tuple[float, str]:
+        if draft.is_separate_head:  # successive models have equal shapes, so only the names tell their heads apart
+            return -1 - SequenceMatcher(None, card.model_id, draft.model_id).ratio(), draft.model_id
+        return abs(math.log(share(draft) / BEST_SHARE)), draft.model_id
+
+    return [] if card.embedder or card.is_separate_head else sorted(filter(suits, stored), key=rank)
+
+
+def takes_auto_draft(placement: Placement, topology: Topology) -> bool:
+    """Whether it has no other source of draft tokens, and all its nodes allow one."""
+    nodes = map(topology.by_id.get, placement.node_ids)
+    # A runner in a group of MLX would have to load again to give it up.
+    is_open = not (placement.draft or placement.mtp or placement.embedder) and placement.channel == DIRECT
+    return is_open and not placement.shuns_drafts and all(node and node.speculates for node in nodes)
+
+
+def priced(query: PlanQuery, placement: Placement, draft: ModelCard) -> AutoDraft | None:
+    """`draft` with the memory that it adds to its seat. None if that seat cannot run it."""
+    auto, by_id = AutoDraft(draft.model_id, draft.is_separate_head), query.topology.by_id
+    seat = auto.seat_in(placement)
+    if not engines_on(by_id[seat.node_id], draft, (placement.engine_of(seat),)):
+        return None
+    if auto.is_head and not (placement.engines == MLX_ALONE and all(by_id[it].uses_mtp for it in placement.node_ids)):
+        return None
+    full = replace(placement, context_tokens=DRAFT_WINDOW_TOKENS, auto_draft=auto)  # so the price holds for any pool
+    terms = placement.seats.index(seat), by_id[seat.node_id], query.prefill_chunk_tokens
+    without = seat_memory(query.card, full, *terms).needs
+    needs = seat_memory(with_draft(query.card, draft), full.as_run, *terms).needs
+    added = ((pool, size - without.get(pool, 0)) for pool, size in sorted(needs.items()))
+    return replace(auto, pool_bytes=tuple((pool, size) for pool, size in added if size > 0))
+
+
+def copy_seconds(model_id: str, node_id: NodeId, topology: Topology) -> float:
+    """The time until a node has a whole model."""
+    sizes = {node.node_id: it.file_bytes for node in topology.nodes for it in node.models if it.model_id == model_id}
+    if node_id in sizes:
+        return 0.0
+    return max(sizes.values()) / fetch_rates(topology, sizes)[node_id] if sizes else math.inf
+
+
+def arrives_in_time(query: PlanQuery, plan: Plan, auto: AutoDraft) -> bool:
+    """Whether copying the files to their seat would hardly delay the load."""
+    topology = query.topology
+    load = load_seconds(replace(plan, fetches=fetches(query.card, plan.placement, topology)), topology)
+    seconds = copy_seconds(auto.model_id, auto.seat_in(plan.placement).node_id, topology)
+    return seconds <= max(COPY_SECONDS, LOAD_SHARE * load)
+
+
+def beside_draft(node: NodeCard, placement: Placement, sign: int = 1) -> NodeCard:
+    """`node` without the memory of the placement's automatic draft model. A `sign` of -1 gives it back."""
+    auto = placement.auto_draft
+    if auto is None or auto.seat_in(placement).node_id != node.node_id:
+        return node
+    return with_usable(node, lambda pool, usable: usable - sign * dict(auto.pool_bytes).get(pool, 0))
+
+
+def with_auto_draft(
+    query: PlanQuery, plan: Plan, auto: AutoDraft, least_pool_tokens: int, *, may_shift: bool
+) -> Plan | None:
+    """`plan` with `auto`, whose bytes are not in its `memory`. None if there is no spare memory for it."""
+    wanted = replace(plan.placement, auto_draft=auto, snapshots=min(plan.placement.snapshots, USUAL_SNAPSHOTS))
+    nodes = [beside_draft(node, wanted) for node in query.topology.nodes]
+
+    def fits(context_tokens: int) -> bool:
+        tried = replace(wanted, context_tokens=context_tokens)
+        return not any(
+            it.shortfall_bytes for it in memory_in_turn(query.card, tried, nodes, query.prefill_chunk_tokens)
+        )
+
+    if not fits(wanted.context_tokens):
+        if may_shift and (shifted := _shifted(query, plan, wanted, Topology.of(nodes, query.topology.links))):
+            return shifted
+        contexts = range(wanted.context_tokens, (least_pool_tokens - 1) // wanted.concurrency, -CONTEXT_STEP)
+        if (index := bisect_left(contexts, True, key=fits)) == len(contexts):
+            return None
+        wanted = replace(wanted, context_tokens=contexts[index])
+    return replace(plan, placement=with_snapshots(query.card, wanted, nodes, query.prefill_chunk_tokens))
+
+
+def _shifted(query: PlanQuery, plan: Plan, wanted: Placement, reduced: Topology) -> Plan | None:
+    """Shift the cuts of `wanted` to fit the `reduced` memory. None if the result is worse than `plan`."""
+    if not can_shift(wanted):
+        return None
+    cuts = [*(seat.start for seat in wanted.seats), wanted.layer_count]
+    fitted = with_fitted_cuts(wanted, cuts, reduced, query.card, query.prefill_chunk_tokens)
+    old, new = checked(query, plan.placement), fitted and checked(replace(query, topology=reduced), fitted)
+    if not old or not new or new.placement.node_ids != wanted.node_ids:
+        return None
+
+    def merits(it: Placement) -> tuple[int, ...]:
+        on_mlx_gpus = (s for s in it.seats if it.engine_of(s) in MLX_ALONE and not reduced.by_id[s.node_id].is_cpu)
+        return (
+            it.vision,
+            it.chunk_tokens,
+            min(it.snapshots, USUAL_SNAPSHOTS),
+            room_tokens(query, it, min(max(AMPLE_TOKENS, it.needed_tokens), context_limit(query.card))),
+            sum(seat.offload.gpu_layers for seat in it.seats) + sum(seat.layers for seat in on_mlx_gpus),
+            -sum(seat.offload.cpu_expert_layers + seat.offload.disk_expert_layers for seat in it.seats),
+            -len(fetches(query.card, it, query.topology)),
+        )
+
+    loses = any(after < before for before, after in zip(merits(wanted), merits(new.placement), strict=True))
+    is_measured = old.prediction and not any(stage.assumed for stage in old.prediction.stages)
+    is_slower = is_measured and new.objective_seconds > AMPLE_SLOWDOWN * old.objective_seconds
+    return None if loses or is_slower else replace(new, reason=plan.reason, topology_digest=plan.topology_digest)

@@ -1,0 +1,42 @@
+"""Whether a placement uses a model's multi-token prediction (MTP) head. Pure.
+
+The searches leave room for the head on the last stage, unless the model then does not fit, needs more nodes or is clearly slower
+(`fallbacks`). A placement that is posted, repaired or resized loses its head if the memory is short. So a head never makes a
+placement impossible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.devices.engines import MLX_ALONE
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+
+
+def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> Placement:
+    """`placement` with the model's head, if it can run that, and its nodes have the memory beside the usual snapshots."""
+    if not _can_run_head(card, placement, [node for node in nodes if node.node_id in placement.node_ids]):
+        return replace(placement, mtp=False) if placement.mtp else placement
+    tried = replace(placement, mtp=True, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+    memory = memory_in_turn(card, tried, nodes, prefill_chunk_tokens)
+    return replace(placement, mtp=not any(seat.shortfall_bytes for seat in memory))
+
+
+def _can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[NodeCard]) -> bool:
+    if placement.engine_of(placement.seats[-1]) == LLAMA_ENGINE:
+        engine = card.on_engine(LLAMA_ENGINE)
+        return bool(engine and engine.mtp) and all(node.uses_gguf_mtp for node in own_nodes)
+    return card.mtp is not None and placement.engines == MLX_ALONE and all(node.uses_mtp for node in own_nodes)
+
+
+def is_head_worth_it(with_room: Plan, without: Plan) -> bool:
+    """Whether to prefer the plan that leaves room for the head. Its gain depends on the text, so no prediction includes it."""
+    has_more_nodes = len(with_room.placement.node_ids) > len(without.placement.node_ids)
+    return not (has_more_nodes or worth_moving(with_room.objective_seconds, without.objective_seconds))

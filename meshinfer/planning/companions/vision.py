@@ -1,0 +1,81 @@
+"""Where a model's vision encoder can run, what it costs, and whether a placement has it. Pure.
+
+The encoder shares a runner with the first stage. An image is then sent once, as a file: its features would be ten to a hundred
+times as large. The searches count the encoder's memory and time for whichever node comes first, so they choose its node too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import engine_title
+from meshinfer.topology.speed import NodeSpeed
+
+if TYPE_CHECKING:
+    from meshinfer.planning.plan import Plan, Preview
+
+IMAGES_PER_REQUEST = 0.25
+"""Assumed for the objective. Most turns of a conversation add no image."""
+PLACED_ON_DEMAND = (
+    "The vision encoder would slow down text or take a further node, so it is placed when an image arrives."
+)
+NO_ROOM = "The vision encoder does not fit as well."
+
+
+def can_encode(node: NodeCard, card: ModelCard) -> bool:
+    """Whether the node has what the model's vision encoder needs. True if there is none."""
+    return card.vision is None or not card.vision.extra or card.vision.extra in node.extras
+
+
+def image_seconds(card: ModelCard, speed: NodeSpeed) -> float:
+    """Time to encode a typical image. The encoder multiplies as a prefill does."""
+    return card.vision.image_flops / speed.flops_per_second if card.vision else 0.0
+
+
+def images_per_objective(workload: Workload) -> float:
+    """The number of images whose encoding counts for the time by which plans are compared."""
+    return IMAGES_PER_REQUEST * (workload.concurrency if workload.objective == "throughput" else 1)
+
+
+def is_worth_it(with_encoder: Plan, without: Plan, workload: Workload) -> bool:
+    """Whether to place the encoder before any image has arrived: if it takes no further node, and text is about as fast."""
+    assert with_encoder.prediction is not None
+    images = images_per_objective(workload) * with_encoder.prediction.image_seconds
+    has_more_nodes = len(with_encoder.placement.node_ids) > len(without.placement.node_ids)
+    return not (has_more_nodes or worth_moving(with_encoder.objective_seconds - images, without.objective_seconds))
+
+
+def why_impossible(
+    topology: Topology, card: ModelCard, nodes: Sequence[NodeCard], first: Sequence[NodeCard], engines: Sequence[str]
+) -> str:
+    """Why `nodes` cannot read images with these `engines`, if one of `first` has the encoder. Empty if only memory matters."""
+    if card.vision is None:
+        return f"{card.model_id} takes no images."
+    if {*engines} - {card.vision.engine}:
+        return f"{card.model_id} reads images only with {engine_title(card.vision.engine)}. Load it without --engine."
+    if outdated := [node for node in nodes if not node.reads_images]:
+        return are_outdated(topology, outdated)
+    if first and not any(can_encode(node, card) for node in first):
+        extra, node = card.vision.extra, topology.called(max(first, key=lambda each: each.memory_usable_bytes).node_id)
+        return f"Images need the extra {extra} on the first node. Run `meshinfer extras install {extra}` on {node}."
+    return ""
+
+
+def are_outdated(topology: Topology, nodes: Sequence[NodeCard]) -> str:
+    names = ", ".join(topology.called(node.node_id) for node in nodes[:8])
+    return f"Images need a later release of meshinfer on {names}."
+
+
+def for_text_only(preview: Preview, why: str) -> Preview:
+    """`preview`, whose best plan says why it has no vision encoder."""
+    if not preview.plans or preview.plans[0].placement.vision:
+        return preview
+    best, *others = preview.plans
+    return replace(preview, plans=(replace(best, reason=f"{best.reason}. {why.rstrip('.')}"[:512]), *others))

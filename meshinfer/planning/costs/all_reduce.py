@@ -1,0 +1,50 @@
+"""All-reduce in tensor groups: which nodes support it, over which channels, and its time in their engines.
+
+`cost.all_reduce_seconds` adds the time on the links.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Sequence
+
+from meshinfer.planning.costs.cost import SUM_WITH_GPU_SECONDS, sum_seconds_of
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import quantise
+from meshinfer.topology.placement import DIRECT, ChannelKind
+
+RING_SECONDS = 6e-5
+"""An all-reduce of two ranks in MLX's ring on one machine, with cores to spare."""
+TIGHT_RING_SECONDS = 4.5e-4
+"""The same in a model whose ranks have a single core each: 0.2 to 0.7 ms."""
+CROWDED_RING_SECONDS = 1e-2
+"""The same without a free core for each rank: 6 ms with three on two cores, 20 ms with four. In MLX's ring a rank that
+waits uses a whole core, which the others then lack."""
+
+
+def can_add_up(node: NodeCard, channel: ChannelKind) -> bool:
+    """Whether the node can be a rank of a tensor group over this channel."""
+    return node.tensor_groups and (channel == DIRECT or channel in node.mlx_channels)
+
+
+def machine_of(node: NodeCard) -> Hashable:
+    """The same value for agents on the same machine: they announce the same hosts."""
+    return frozenset(address.rpartition(":")[0] for address in node.addresses) or node.node_id
+
+
+def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
+    """Time of one all-reduce in the engines of these ranks. RDMA counts as a ring, since it was never measured."""
+    if channel == DIRECT:
+        return max(sum_seconds_of(nodes[0].is_cpu), *map(_python_seconds, nodes))
+    ranks = Counter(map(machine_of, nodes))
+    # A node's slowdown says how much of its cores other programs take. It is rarely exactly 1, which a single core tolerates.
+    if any(ranks[machine_of(node)] > node.cpu_cores // max(1.0, node.slowdown - 0.5) for node in nodes):
+        return CROWDED_RING_SECONDS
+    if any(ranks[machine_of(node)] == node.cpu_cores for node in nodes):
+        return TIGHT_RING_SECONDS
+    return RING_SECONDS if nodes[0].is_cpu else SUM_WITH_GPU_SECONDS
+
+
+def _python_seconds(node: NodeCard) -> float:
+    """An all-reduce over direct channels runs in Python, and takes as long as building one layer's graph."""
+    return quantise(min((each.speed.graph_seconds for each in node.speeds), default=0.0))

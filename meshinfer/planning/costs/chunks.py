@@ -1,0 +1,106 @@
+"""The largest prefill chunk of a placement, and what a chunk costs. Pure.
+
+Every chunk reads its stage's weights once. For a mixture of experts, that takes as long as computing hundreds of tokens, or
+thousands if the experts are uploaded from the RAM to a GPU. Such placements reserve memory for larger chunks. They give up
+that memory first, so chunks never make a placement impossible.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
+from meshinfer.planning.costs.chunk_rule import scheduled_chunk_tokens
+from meshinfer.planning.costs.cost import StageSpeed, prefill_time
+from meshinfer.planning.costs.measured import node_rates
+from meshinfer.planning.costs.stage_speeds import llama_stage, mlx_runs
+from meshinfer.planning.costs.work import model_work
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.speed import ChunkCost
+
+LARGEST_CHUNK_TOKENS = 4096
+"""Its buffers take about 2 GB on each device for gpt-oss-120b."""
+_MEMORY_SHARE = 1 / 8
+"""What larger chunks may add to a placement that uploads no experts. Raising it takes memory from other models."""
+
+
+def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard]) -> ChunkCost:
+    """The predicted time of a chunk at the start of a prompt."""
+    by_id, tokens = {node.node_id: node for node in nodes}, PREFILL_CHUNK_TOKENS
+    times: list[tuple[float, float]] = []
+    for seat in placement.leads:
+        node = by_id[seat.node_id]
+        if placement.engine_of(seat) == LLAMA_ENGINE:
+            stage = llama_stage(node, card, placement, seat).speed
+        else:
+            rates, runs = node_rates(node, card), mlx_runs(node, card, seat)
+            stage = StageSpeed(seat.start, seat.end, (rates.layers,), runs=runs, experts=(rates.experts,))
+        work = stage.work or model_work(card, node.arithmetic)
+        double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))
+        times.append((double, single))
+    double, single = max(times)
+    if not double:
+        return ChunkCost()
+    others = math.fsum(each for each, _ in times) / double - 1
+    return ChunkCost(max(0.0, 2 * single - double), (double - single) / tokens, others)
+
+
+def expected_chunk_tokens(
+    card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], most_tokens: int, prompt_tokens: int = 0
+) -> int:
+    """The size that the scheduler is expected to give the chunks of a lone prompt. 0 `prompt_tokens`: a very long one."""
+    cost = chunk_cost(card, placement, nodes)
+    most_tokens = min(most_tokens, max(PREFILL_CHUNK_TOKENS, cost.overlapping_tokens(prompt_tokens)))
+    return scheduled_chunk_tokens(cost.token_seconds, most_tokens, cost.fixed_seconds)
+
+
+def uploads_experts(placement: Placement) -> bool:
+    """Whether llama.cpp copies experts to a GPU for every chunk."""
+    offloads = (seat.offload for seat in placement.seats)
+    return any(each.gpus and (each.cpu_expert_layers or each.disk_expert_layers) for each in offloads)
+
+
+def with_usual_chunk(placement: Placement) -> Placement:
+    """`placement` without the memory for larger chunks."""
+    return replace(placement, chunk_tokens=min(placement.chunk_tokens, PREFILL_CHUNK_TOKENS))
+
+
+def with_best_chunk(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], usual_tokens: int) -> Placement:
+    """A new placement with the largest chunk that pays and fits. `usual_tokens` is the size that it was planned with."""
+
+    def need(tokens: int) -> int:
+        return sum(sum(seat.needs.values()) for seat in memory_in_turn(card, placement, nodes, tokens))
+
+    tokens = 0
+    if any(layer.experts for layer in card.layers):
+        tokens = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
+        most_bytes = math.inf if uploads_experts(placement) else (1 + _MEMORY_SHARE) * need(PREFILL_CHUNK_TOKENS)
+        while tokens > PREFILL_CHUNK_TOKENS and need(tokens) > most_bytes:
+            tokens //= 2
+    return with_fitting_chunk(card, replace(placement, chunk_tokens=tokens), nodes, usual_tokens)
+
+
+def with_fitting_chunk(
+    card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], usual_tokens: int
+) -> Placement:
+    """`placement` with a chunk that all its nodes accept, and that fits beside the usual snapshots.
+
+    Only a user's setting enlarges it: llama.cpp would have to copy its KV cache during a failover.
+    """
+    own = set(placement.node_ids)
+    settings = {node.prefill_chunk_tokens for node in nodes if node.node_id in own}
+    planned = max(PREFILL_CHUNK_TOKENS, min(placement.chunk_tokens, placement.context_tokens))
+    tokens = min(settings - {PREFILL_CHUNK_TOKENS}, default=planned)  # 0 with a node of an earlier release
+    least = min(usual_tokens, *settings)
+    while tokens > least:
+        tried = replace(placement, chunk_tokens=tokens, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+        if not any(seat.shortfall_bytes for seat in memory_in_turn(card, tried, nodes, tokens)):
+            return with_snapshots(card, tried, nodes, tokens)
+        tokens //= 2
+    return replace(placement, chunk_tokens=0 if settings == {usual_tokens} else least)

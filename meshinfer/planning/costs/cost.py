@@ -1,0 +1,606 @@
+"""The cost model: predicts latency and throughput of a placement from measured speeds, term by term.
+
+A *decode* step reads every active weight and every session's cache once, so memory bandwidth limits it. A
+*prefill* chunk repeats the arithmetic for each of its tokens, so the arithmetic rate limits it. A hop is limited by
+latency and software cost in decode (a few kilobytes), and by bandwidth in prefill (megabytes).
+
+One session passes the stages one after another, so their times add up. Several sessions overlap, so the slowest stage
+or link limits them. More nodes therefore never speed up one session, except as a tensor group on links fast enough for
+two all-reduces per layer.
+
+| n | term | function |
+|---|---|---|
+| 1 | layer, decode | `layer_decode_seconds` |
+| 2 | stage, decode | `decode_time` |
+| 3 | hop | `hop_seconds` |
+| 4 | one session | `tpot_seconds`, `request_seconds` in `predict` |
+| 5 | several sessions | `tokens_per_second`, `all_requests_seconds` |
+| 6 | prefill | `prefill_time`, `ttft_seconds` |
+| 7 | memory | `planning.capacity.memory` |
+| 8 | tensor group | `all_reduce_seconds`; a `StageSpeed` of several ranks |
+| 9 | hybrid | stages with one rank and with several |
+| 10 | replacing a running placement | `worth_moving` |
+
+Results are bit-identical on every IEEE machine. Powers are computed by multiplication, without the platform's libm, and
+sums with `fsum`, which rounds once (the built-in `sum` differs between Python 3.11 and 3.12).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import zip_longest
+from math import fsum
+from typing import Annotated
+
+from meshinfer.base.bounds import between, finite
+from meshinfer.topology.speed import LinkSpeed, NodeSpeed
+
+Seconds = Annotated[float, finite(0)]
+Rate = Annotated[float, finite(0)]
+Tokens = Annotated[int, between(1, 2**31 - 1)]
+
+HYSTERESIS = 0.15
+"""Minimum relative gain for which a running placement is replaced.
+
+A smaller gain may be noise, since measurements are accurate to about 10 %.
+"""
+IN_FLIGHT = 32
+"""Maximum number of micro-batches that decode at the same time. 32 fill a pipeline whose links take ten times as long as
+three stages. A higher value costs planning time."""
+MAX_CHUNKS_IN_FLIGHT = 1024
+"""Maximum number of prefill chunks in flight, for links that take far longer than the stages."""
+WORTH_SPLITTING = 0.03
+"""Minimum relative gain for which sessions are spread over more micro-batches. Each reads the weights again."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerWork:
+    """Work of one layer: bytes to read and FLOPs to compute."""
+
+    dense_bytes: float
+    """Weights that every step reads, all but the experts."""
+    flops_per_token: float
+    """Two per parameter that a token uses."""
+    cache_bytes_per_token: float = 0.0
+    """Keys and values of one token. A step reads those of the whole context."""
+    cache_tokens_limit: int = 0
+    """Size of the sliding window. 0: none."""
+    state_bytes: float = 0.0
+    """State per session that each step reads and writes, independent of the context."""
+    attention_flops_per_pair: float = 0.0
+    """FLOPs per token and token of its context: 4 × query heads × head width."""
+    experts: int = 0
+    experts_per_token: int = 0
+    expert_bytes: float = 0.0
+    """Size of one expert."""
+    is_captured: bool = False
+    """Whether a CPU runs its decode steps without building their graphs."""
+    recurrence: str = ""
+    """What it computes with its state (`RecurrenceSpeed.name`). A node without that speed is taken to only read the state."""
+    state_elements: float = 0.0
+    shares_cache: bool = False
+    """Whether the keys and values are those of an earlier layer."""
+    cache_read_factor: float = 1.0
+    """How much longer a byte of its cache takes than one of floats."""
+
+    def active_bytes(self, tokens: int) -> float:
+        """Weights that a step with `tokens` tokens reads, which include every expert that at least one token uses.
+
+        With k of n experts per token and an evenly distributed router: n · (1 − (1 − k/n)^tokens) experts on average.
+        """
+        if not self.experts:
+            return self.dense_bytes
+        unused = _power(1 - self.experts_per_token / self.experts, tokens)
+        return self.dense_bytes + self.experts * (1 - unused) * self.expert_bytes
+
+    def cached_tokens(self, context: float) -> float:
+        return min(context, self.cache_tokens_limit) if self.cache_tokens_limit else context
+
+
+@dataclass(frozen=True, slots=True)
+class ModelWork:
+    """Work of a whole model."""
+
+    layers: tuple[LayerWork, ...]
+    embedding_row_bytes: float
+    """Bytes that the first stage reads per token."""
+    head_bytes: float
+    head_flops_per_token: float
+    """The last stage runs the LM head once per sampled token."""
+    activation_bytes_per_token: float
+    """Size of the activations of one token: hidden size × number of tensors × bytes per element."""
+    encoded_bytes_per_token: float = 0.0
+    """Their size between stages, as the placement encodes them. 0: the same."""
+
+    @property
+    def hop_bytes_per_token(self) -> float:
+        """Bytes that one stage sends to the next for each token."""
+        return self.encoded_bytes_per_token or self.activation_bytes_per_token
+
+    @property
+    def prefilled_layers(self) -> int:
+        """Number of layers that a prefill chunk runs.
+
+        A separate step samples the prompt's last position. So a chunk only has to fill the caches: the last layer that has one
+        computes only keys and values, which take almost no time, and later layers nothing (20 of 35 in Gemma 4 E2B).
+        """
+        return next((index for index in range(len(self.layers) - 1, 0, -1) if not self.layers[index].shares_cache), 0)
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceRun:
+    """Consecutive layers on one device of a node."""
+
+    start: int
+    end: int
+    speed: NodeSpeed
+    experts: NodeSpeed | None = None
+    """The speed of their experts, if these are elsewhere."""
+
+
+@dataclass(frozen=True, slots=True)
+class StageSpeed:
+    """A layer range and the speed of its node, or of each rank of its tensor group."""
+
+    start: int
+    end: int
+    ranks: tuple[NodeSpeed, ...]
+    inner: LinkSpeed | None = None
+    """The slowest link within the tensor group. None for a single node."""
+    shares: tuple[float, ...] = ()
+    """Each rank's share of every layer, with a sum of 1. Empty: equal shares."""
+    work: ModelWork | None = None
+    """The model's work in this engine's float type. None: the `ModelWork` that is passed with the stage."""
+    heads: tuple[NodeSpeed, ...] = ()
+    """Speed of each rank with the LM head. Empty: as with the layers. Its weights may have another format."""
+    sum_seconds: float = 0.0
+    """Time that each all-reduce takes in their engines (`planning.costs.all_reduce`)."""
+    in_ring: bool = False
+    """Whether the ranks pass partial sums from neighbour to neighbour, instead of each to every other."""
+    runs: tuple[DeviceRun, ...] = ()
+    """The layers by device, if the node's engine has several. `ranks` then only gives the times besides the layers."""
+    experts: tuple[NodeSpeed | None, ...] = ()
+    """Without `runs`: the speed of each rank with experts. Empty or None: as with the rest of their layers."""
+
+    def share(self, rank: int) -> float:
+        return self.shares[rank] if self.shares else 1 / len(self.ranks)
+
+
+@dataclass(frozen=True, slots=True)
+class StageTime:
+    """Time of one step in one stage."""
+
+    compute_seconds: float
+    link_seconds: float
+    """All-reduces within a tensor group."""
+    overhead_seconds: float
+
+    @property
+    def seconds(self) -> float:
+        return self.compute_seconds + self.link_seconds + self.overhead_seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpeedSummary:
+    """The speed of a placement: what the calculation (`PlacementTimes`) and the message (`prediction.Prediction`) have
+    in common.
+    """
+
+    output_tokens: Tokens
+    """Response length of a typical request."""
+    concurrency: Tokens
+    ttft_seconds: Seconds
+    tpot_seconds: Seconds
+    """Time per output token of one session alone. The next three are its parts."""
+    compute_seconds: Seconds
+    link_seconds: Seconds
+    overhead_seconds: Seconds
+    request_seconds: Seconds
+    """Time of a typical request alone, from its arrival to its last token."""
+    tokens_per_second: Rate
+    """Decode throughput of all sessions together."""
+    served_tokens_per_second: Rate
+    """The same with the time for their prompts included."""
+    micro_batches: Annotated[int, between(1, 256)] = 1
+    """Micro-batches in flight with which `tokens_per_second` is reached."""
+    chunks_in_flight: Annotated[int, between(1, MAX_CHUNKS_IN_FLIGHT)] = 1
+    """Prefill chunks in flight that keep the slowest stage busy. Further ones would only wait in front of it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlacementTimes(SpeedSummary):
+    """The predicted times of a placement, with those of each stage and hop."""
+
+    all_requests_seconds: float
+    """Time for one request of every session at once, prefill and decode."""
+    stages: tuple[StageTime, ...]
+    """Decode step of one session in each stage."""
+    chunk_seconds: tuple[float, ...]
+    """Prefill chunk in each stage."""
+    hop_seconds: tuple[float, ...]
+    """Each hop of a decode step. The last is the token's return to the first stage."""
+    chunk_hop_seconds: tuple[float, ...]
+    """Each hop of a prefill chunk, without a return."""
+
+
+# --- 1, 2, 8: stages ----------------------------------------------------------------------------
+
+
+def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context: float, share: float = 1.0) -> float:
+    """One decode step of `batch` sessions with `context` tokens each, for a rank with this `share` of the layer."""
+    cached = layer.cached_tokens(context)
+    read, flops = layer.active_bytes(batch), batch * layer.flops_per_token
+    weights_seconds = few_rows_seconds(node, read, batch * layer.active_bytes(1) - read, flops)
+    recurrence = node.recurrence(layer.recurrence)
+    cache_bytes = cached * layer.cache_bytes_per_token * layer.cache_read_factor
+    cache_bytes += 0.0 if recurrence else layer.state_bytes
+    attention = batch * attention_seconds(node, cache_bytes, cached * layer.attention_flops_per_pair)
+    state = batch * layer.state_elements * recurrence.step_element_seconds if recurrence else 0.0
+    overhead = recurrence.layer_seconds if recurrence else node.layer_overhead_seconds
+    graph = 0.0 if layer.is_captured else node.graph_seconds
+    return share * (max(weights_seconds, flops / node.flops_per_second) + attention + state) + overhead + graph
+
+
+def layer_prefill_seconds(layer: LayerWork, node: NodeSpeed, chunk: int, context: float, share: float = 1.0) -> float:
+    """One prefill chunk of `chunk` tokens with a mean context of `context`."""
+    seconds = many_rows_seconds(node, layer.active_bytes(chunk), chunk * layer.flops_per_token)
+    pairs = chunk * layer.cached_tokens(context)
+    seconds += pairs * layer.attention_flops_per_pair / (node.attention_flops_per_second or node.flops_per_second)
+    overhead = node.layer_overhead_seconds + node.graph_seconds
+    if recurrence := node.recurrence(layer.recurrence):
+        seconds += chunk * layer.state_elements * recurrence.token_element_seconds
+        overhead += chunk * recurrence.token_seconds
+    return share * seconds + overhead
+
+
+def attention_seconds(node: NodeSpeed, cache_bytes: float, flops: float) -> float:
+    """Attention of one token. With the CPU kernels, reading and arithmetic add up, from 1 to 16 query heads per key."""
+    reading = cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second)
+    if node.attention_flops_per_second:
+        return reading + flops / node.attention_flops_per_second
+    return max(reading, flops / node.flops_per_second)
+
+
+def many_rows_seconds(node: NodeSpeed, read_bytes: float, flops: float) -> float:
+    """Multiply weights of `read_bytes` with all tokens of a prefill chunk, which takes `flops`."""
+    unpacking = read_bytes / node.pass_bytes_per_second if node.pass_bytes_per_second else 0.0
+    return max(unpacking + flops / node.flops_per_second, read_bytes / node.stream_bytes_per_second)
+
+
+def few_rows_seconds(node: NodeSpeed, read_bytes: float, again_bytes: float, flops: float) -> float:
+    """Multiply weights of `read_bytes` with one token of each session in a decode step.
+
+    The sessions after the first read `again_bytes` a second time. If it is faster, the weights are unpacked once, as for
+    a prefill chunk: the CPU kernels do so for many sessions (`engine/mlx/cpu/linear.h`).
+    """
+    once = read_bytes / node.stream_bytes_per_second
+    if not node.row_bytes_per_second:
+        return once
+    by_rows = once + again_bytes / node.row_bytes_per_second
+    return min(by_rows, many_rows_seconds(node, read_bytes, flops)) if node.pass_bytes_per_second else by_rows
+
+
+def decode_time(model: ModelWork, stage: StageSpeed, batch: int, context: float) -> StageTime:
+    """One decode step of a stage, with embedding lookup in the first stage, and LM head and sampling in the last."""
+    work = stage.work or model
+
+    compute = _over_layers(work.layers[: stage.end], stage, partial(layer_decode_seconds, batch=batch, context=context))
+    if stage.start == 0:
+        compute += embedding_seconds(work, stage, batch)
+    if stage.end == len(work.layers):
+        compute += head_seconds(work, stage, batch)
+    return StageTime(compute, all_reduces_seconds(work, stage, batch), overhead_seconds(stage))
+
+
+def _over_layers(layers: Sequence[LayerWork], stage: StageSpeed, seconds: Callable[..., float]) -> float:
+    """Sum of `seconds` over the stage's part of a model's first `layers`, each on its device or on its slowest rank."""
+    if stage.runs:
+        on_devices = (
+            (layers[run.start : run.end], partial(with_experts_seconds, seconds, node=run.speed, experts=run.experts))
+            for run in stage.runs
+        )
+        return fsum(_sum_over(*each) for each in on_devices)
+
+    def slowest(layer: LayerWork) -> float:
+        return max(
+            with_experts_seconds(partial(seconds, share=stage.share(rank)), layer, node, experts)
+            for rank, (node, experts) in enumerate(zip_longest(stage.ranks, stage.experts))
+        )
+
+    return _sum_over(layers[stage.start :], slowest)
+
+
+def _sum_over(layers: Sequence[LayerWork], seconds: Callable[[LayerWork], float]) -> float:
+    """Equal layers share one object, and are computed once."""
+    known = {key: seconds(layer) for key, layer in {id(layer): layer for layer in layers}.items()}
+    return fsum(known[id(layer)] for layer in layers)
+
+
+def with_experts_seconds(
+    seconds: Callable[..., float], layer: LayerWork, node: NodeSpeed, experts: NodeSpeed | None
+) -> float:
+    """`seconds` of a layer whose experts have another speed. The fixed time of both stands for the hand-over between them."""
+    if experts is None or not layer.experts:
+        return seconds(layer, node)
+    used = layer.experts_per_token * layer.expert_bytes
+    flops = layer.flops_per_token * used / max(1.0, used + layer.dense_bytes)
+    alone = LayerWork(0.0, flops, experts=layer.experts, experts_per_token=layer.experts_per_token)
+    rest = replace(layer, experts=0, flops_per_token=layer.flops_per_token - flops)
+    return seconds(rest, node) + seconds(replace(alone, expert_bytes=layer.expert_bytes), experts)
+
+
+def prefill_time(model: ModelWork, stage: StageSpeed, chunk: int, context: float) -> StageTime:
+    """One prefill chunk of a stage. It runs no LM head, and only `ModelWork.prefilled_layers`."""
+    work = stage.work or model
+    layers = work.layers[: min(stage.end, work.prefilled_layers)]
+    compute = _over_layers(layers, stage, partial(layer_prefill_seconds, chunk=chunk, context=context))
+    if stage.start == 0:
+        compute += embedding_seconds(work, stage, chunk)
+    return StageTime(compute, all_reduces_seconds(work, stage, chunk), overhead_seconds(stage))
+
+
+def embedding_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> float:
+    """Embedding lookup, which each rank does itself."""
+    return tokens * work.embedding_row_bytes / min(node.stream_bytes_per_second for node in stage.ranks)
+
+
+def head_seconds(work: ModelWork, stage: StageSpeed, batch: int) -> float:
+    """LM head and sampling of one token per session, on the first rank: only layers are divided among the ranks."""
+    node = (stage.heads or stage.ranks)[0]
+    head = max(
+        few_rows_seconds(node, work.head_bytes, (batch - 1) * work.head_bytes, batch * work.head_flops_per_token),
+        batch * work.head_flops_per_token / node.flops_per_second,
+    )
+    return head + batch * stage.ranks[0].sampling_seconds
+
+
+def all_reduce_seconds(ranks: int, message_bytes: float, link: LinkSpeed, *, in_ring: bool = False) -> float:
+    """All-reduce over p ranks, each of which sends its part to the p − 1 others at once.
+
+    In a ring, each sends a p-th of it to its neighbour 2 (p − 1) times, and waits for the other neighbour each time.
+    """
+    others = ranks - 1
+    if in_ring:
+        return 2 * others * (link.latency_seconds + message_bytes / ranks / link.bandwidth_bytes_per_second)
+    return link.latency_seconds + others * (link.message_seconds + message_bytes / link.bandwidth_bytes_per_second)
+
+
+def all_reduces_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> float:
+    """Two all-reduces per layer: after the attention and after the MLP. The first stage also sends the step to its ranks.
+
+    p equal ranks save (1 − 1/p) · T of a step that takes one of them T, and spend 2 · L · α on L layers over links with
+    one-way latency α. So two ranks are faster only if α < T / (4 L).
+    """
+    if len(stage.ranks) == 1:
+        return 0.0
+    assert stage.inner is not None, "a tensor group has an inner link"
+    message = tokens * work.activation_bytes_per_token
+    begins = step_to_ranks_seconds(stage.inner, tokens) if stage.start == 0 else 0.0
+    one = stage.sum_seconds + all_reduce_seconds(len(stage.ranks), message, stage.inner, in_ring=stage.in_ring)
+    return begins + 2 * (stage.end - stage.start) * one
+
+
+SUM_SECONDS = 1e-4
+"""An all-reduce makes the engine finish all pending work. On a recent CPU that adds 4 to 6 ms to a step with 44 all-reduces."""
+SUM_WITH_GPU_SECONDS = 5e-4
+"""The same with a GPU, from which the results have to be fetched, too. It was not measured. Lowering it lets groups of fast GPUs
+be chosen that may be slower than one of them."""
+
+
+def sum_seconds_of(computes_float32: bool) -> float:
+    """Time of an all-reduce in the engine of a node. Those on CPUs compute in float32."""
+    return SUM_SECONDS if computes_float32 else SUM_WITH_GPU_SECONDS
+
+
+def step_to_ranks_seconds(inner: LinkSpeed, tokens: int) -> float:
+    """Time until the other ranks of the first stage know the tokens of a step."""
+    return hop_seconds(inner, tokens * TOKEN_BYTES)
+
+
+def overhead_seconds(stage: StageSpeed) -> float:
+    """Fixed overhead of one step."""
+    return max(node.step_overhead_seconds for node in stage.ranks)
+
+
+# --- 3, 4, 5, 6: hops, decode, prefill ----------------------------------------------------------
+
+
+FIRST_WINDOW_BYTES = 14_600.0
+"""TCP's initial congestion window: ten segments (RFC 6928). A channel starts with it again after it was idle, such as
+between two prompts. The few kilobytes of a decode step fit into it."""
+
+
+def hop_seconds(link: LinkSpeed, message_bytes: float) -> float:
+    """One-way time of one message."""
+    return link.latency_seconds + link.message_seconds + sending_seconds(link, message_bytes)
+
+
+def sending_seconds(link: LinkSpeed, message_bytes: float) -> float:
+    """Time from the first byte of a message to the last, with TCP slow start: the window doubles at each round trip.
+
+    0.5 MB over a link with 30 ms each way waits for five round trips, 0.3 s, whatever the bandwidth.
+    """
+    waited, window, rtt = 0.0, FIRST_WINDOW_BYTES, 2 * link.latency_seconds
+    while message_bytes > window and window / link.bandwidth_bytes_per_second < rtt:
+        waited += rtt
+        message_bytes -= window
+        window *= 2
+    return waited + message_bytes / link.bandwidth_bytes_per_second
+
+
+TOKEN_BYTES = 64.0
+"""Size of the record that returns one sampled token to the first stage."""
+
+
+def decode_hops(
+    model: ModelWork, stages: Sequence[StageSpeed], hops: Sequence[LinkSpeed], batch: int
+) -> tuple[float, ...]:
+    """Time of each hop in a decode step. The last of `hops` returns the token to the first stage."""
+    if not hops:
+        return ()
+    messages = _messages(model, stages, batch)
+    there = (hop_seconds(link, message) for link, message in zip(hops[:-1], messages, strict=True))
+    return (*there, hop_seconds(hops[-1], batch * TOKEN_BYTES))
+
+
+def _messages(model: ModelWork, stages: Sequence[StageSpeed], tokens: int) -> list[float]:
+    """Bytes of the activations that each stage but the last sends. Without an encoding, the float type is that of its
+    own engine.
+    """
+    return [tokens * (stage.work or model).hop_bytes_per_token for stage in stages[:-1]]
+
+
+def _transfers(messages: Sequence[float], hops: Sequence[LinkSpeed]) -> list[float]:
+    """Transmission time of each message."""
+    return [bytes_ / link.bandwidth_bytes_per_second for bytes_, link in zip(messages, hops[:-1], strict=True)]
+
+
+def best_micro_batches(
+    model: ModelWork,
+    stages: Sequence[StageSpeed],
+    hops: Sequence[LinkSpeed],
+    concurrency: int,
+    context: float,
+    in_flight: int = IN_FLIGHT,
+) -> tuple[int, float]:
+    """(M, X): the number of micro-batches M ≤ `in_flight` with the highest decode throughput X of all sessions together.
+
+    X = B / max(slowest stage, slowest transfer, (ΣD + ΣC) / M) for micro-batches of B sessions.
+    """
+    best, tried = (1, 0.0), 0
+    for count in range(1, min(concurrency, in_flight) + 1 if hops else 2):
+        batch = -(-concurrency // count)
+        if batch == tried:  # more micro-batches of this size cannot be faster
+            continue
+        tried = batch
+        step = [decode_time(model, stage, batch, context).seconds for stage in stages]
+        transfers = _transfers(_messages(model, stages, batch), hops) if hops else []
+        round_seconds = fsum(step) + fsum(decode_hops(model, stages, hops, batch))
+        # The last micro-batch may be smaller, so the mean size is concurrency / count.
+        rate = (concurrency / count) / max([*step, *transfers, round_seconds / count])
+        if rate > (1 + WORTH_SPLITTING) * best[1]:
+            best = count, rate
+    return best
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillTime:
+    """Time of one prefill chunk in each stage and hop."""
+
+    stages: tuple[float, ...]
+    hops: tuple[float, ...]
+    bottleneck_seconds: float
+    """Slowest stage or transfer. Chunks overlap, so each further one adds this."""
+
+    @property
+    def through_seconds(self) -> float:
+        """Time of the chunk from the first stage to the end of the last."""
+        return fsum([*self.stages, *self.hops])
+
+    @property
+    def in_flight(self) -> int:
+        """Number of chunks in flight that keep the slowest stage busy."""
+        slowest = max(self.stages)
+        needed = int(self.through_seconds / slowest + 0.25) if slowest else 1
+        return min(max(1, needed), MAX_CHUNKS_IN_FLIGHT)
+
+
+def chunks_of(prompt_tokens: int, chunk_tokens: int) -> tuple[int, int]:
+    """(count, tokens) of the prefill chunks of a prompt, taken as equally long.
+
+    They exclude the prompt's last token, which the first decode step processes.
+    """
+    prefilled = max(1, prompt_tokens - 1)
+    count = -(-prefilled // chunk_tokens)
+    return count, -(-prefilled // count)
+
+
+def prefill(
+    model: ModelWork, stages: Sequence[StageSpeed], hops: Sequence[LinkSpeed], tokens: int, context: float
+) -> PrefillTime:
+    """Time of one prefill chunk of `tokens` tokens with a mean context of `context`."""
+    step = tuple(prefill_time(model, stage, tokens, context).seconds for stage in stages)
+    messages = _messages(model, stages, tokens) if hops else []
+    there = tuple(hop_seconds(link, message) for link, message in zip(hops[:-1], messages, strict=True))
+    return PrefillTime(step, there, max([*step, *_transfers(messages, hops)]))
+
+
+def predict(
+    model: ModelWork,
+    stages: Sequence[StageSpeed],
+    hops: Sequence[LinkSpeed],
+    *,
+    prompt_tokens: int,
+    output_tokens: int,
+    concurrency: int,
+    chunk_tokens: int,
+    cached_tokens: int = 0,
+) -> PlacementTimes:
+    """Predict all times of one placement.
+
+    Args:
+        model: its work.
+        stages: in pipeline order.
+        hops: links from each stage to the next, and from the last stage back to the first. Empty for one stage.
+        prompt_tokens: of a typical request.
+        output_tokens: of a typical request. The mean context of a decode step is the prompt plus half of these.
+        concurrency: sessions at once, for the throughput.
+        chunk_tokens: maximum size of a prefill chunk.
+        cached_tokens: the context before the prompt.
+    """
+    assert len(hops) == (len(stages) if len(stages) > 1 else 0), "one hop per stage, including the return to the first"
+    context = cached_tokens + prompt_tokens + output_tokens / 2
+    chunks, tokens = chunks_of(prompt_tokens, chunk_tokens)
+    chunk = prefill(model, stages, hops, tokens, cached_tokens + prompt_tokens / 2)
+    steps = tuple(decode_time(model, stage, 1, context) for stage in stages)
+    step_hops = decode_hops(model, stages, hops, 1)
+    micro_batches, together = best_micro_batches(model, stages, hops, concurrency, context)
+    prompts = chunk.through_seconds + (concurrency * chunks - 1) * chunk.bottleneck_seconds
+    compute = fsum(step.compute_seconds for step in steps)
+    links = fsum([*(step.link_seconds for step in steps), *step_hops])
+    overhead = fsum(step.overhead_seconds for step in steps)
+    tpot = compute + links + overhead
+    # A separate step samples the first token. It follows the last chunk through the stages and may overlap with it, but is
+    # counted in full.
+    first_step = fsum([*(step.seconds for step in steps), *step_hops])
+    ttft = chunk.through_seconds + (chunks - 1) * chunk.bottleneck_seconds + first_step
+    return PlacementTimes(
+        output_tokens=output_tokens,
+        concurrency=concurrency,
+        ttft_seconds=ttft,
+        tpot_seconds=tpot,
+        compute_seconds=compute,
+        link_seconds=links,
+        overhead_seconds=overhead,
+        request_seconds=ttft + (output_tokens - 1) * tpot,
+        tokens_per_second=together,
+        served_tokens_per_second=concurrency * output_tokens / (prompts + output_tokens * concurrency / together),
+        micro_batches=micro_batches,
+        chunks_in_flight=chunk.in_flight,
+        all_requests_seconds=prompts + output_tokens * concurrency / together,
+        stages=steps,
+        chunk_seconds=chunk.stages,
+        hop_seconds=step_hops,
+        chunk_hop_seconds=chunk.hops,
+    )
+
+
+# --- 10: replacing a running placement ----------------------------------------------------------
+
+
+def worth_moving(now_seconds: float, then_seconds: float) -> bool:
+    """Whether to replace a running placement, with objective `now_seconds`, by one with `then_seconds`."""
+    return now_seconds - then_seconds > HYSTERESIS * now_seconds
+
+
+def _power(base: float, exponent: int) -> float:
+    """`base ** exponent` by squaring, because the last bit of libm's `pow` differs between platforms."""
+    result = 1.0
+    while exponent:
+        if exponent & 1:
+            result *= base
+        base *= base
+        exponent >>= 1
+    return result

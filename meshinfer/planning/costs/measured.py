@@ -1,0 +1,266 @@
+"""Speeds of nodes and links as the planner uses them: measured, or a default if there is no measurement.
+
+The defaults are so slow that measured nodes and links are preferred, and previews say which speeds are assumed. Chips
+are never looked up in a table. All speeds are rounded to two significant digits, as in the topology's digest: noise in
+the third digit changes no plan, and every node plans with the same numbers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.costs.work import layer_work, recurrence_of
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.graph import Topology, quantise
+from meshinfer.topology.link import Link
+from meshinfer.topology.speed import (
+    LEAST_RATE,
+    RECURRENCES,
+    KindSpeed,
+    LinkSpeed,
+    NodeSpeed,
+    RecurrenceSpeed,
+    engine_kind,
+    is_plausible,
+)
+
+UNMEASURED_NODE = NodeSpeed(
+    stream_bytes_per_second=2e9,
+    flops_per_second=2e10,
+    step_overhead_seconds=5e-3,
+    sampling_seconds=1e-3,
+    layer_overhead_seconds=2e-4,
+)
+"""One core of an old laptop: the rate at which one thread reads 4-bit weights, and a tenth of its arithmetic rate."""
+UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
+"""The same for a CPU without the kernels."""
+UNMEASURED_GPU_GAIN = 2.0
+"""A GPU of llama.cpp without measurements counts as this many times as fast as its node's CPU. At 1, it would stay unused."""
+FUSED_RECURRENCE = (8.0, 20.0)
+"""For a recurrence that a node has not measured: an element of state takes as long as this many bytes of weights in a decode
+step, and as this many FLOPs for each token of a chunk. From the CPU kernels; Metal has fused kernels, too."""
+UNFUSED_RECURRENCE = (100.0, 600.0)
+"""The same with MLX's single operations, as on a CPU with an earlier release."""
+_AFFINE_KIND = re.compile(r"q\d+g\d+")
+UNMEASURED_RTT_SECONDS = 0.15
+"""Round trip of a link that is not measured yet, such as to a node that has just joined. It is that of an internet link
+(Petals uses the same value): a plan is possible, and any measured LAN or Wi-Fi link is preferred."""
+UNMEASURED_BANDWIDTH = 5e6
+"""In bytes per second, as on a crowded Wi-Fi."""
+UNMEASURED_DISK = 3e8
+"""Bytes per second that a disk reads and writes, as of a SATA SSD or a busy NVMe. For copying files, nodes do not measure
+it: a file that was just written is read back from memory, and avoiding that would take gigabytes of writes."""
+RETRANSMIT_SECONDS = 0.2
+"""Minimum delay by a lost packet: TCP's shortest retransmission timeout on Linux."""
+WITHIN_A_NODE = LinkSpeed(25e-6, 1e9, 25e-6)
+"""Link between two seats of one node. A 4 KB frame and its acknowledgement take 0.05 ms on loopback (measured): half of
+that for latency, half for software."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRates:
+    """Speed of a node with one model."""
+
+    layers: NodeSpeed
+    head: NodeSpeed
+    """Speed with the LM head, whose weights may have another format than the layers."""
+    assumed: str = ""
+    """Which part of it was not measured, as text. Empty if all was."""
+    experts: NodeSpeed | None = None
+    """Speed with experts in its memory, if that differs from `layers`."""
+
+
+def has_speeds(node: NodeCard) -> bool:
+    """Whether the card has speeds that can be true. One that cannot discredits all: the same clock has measured them."""
+    checks = [is_plausible(each.kind, each.speed, node.arithmetic, node.cpu_cores) for each in node.speeds]
+    return bool(checks) and all(checks)
+
+
+def assumed_speed(node: NodeCard) -> NodeSpeed:
+    """The speed of a node without measurements."""
+    return UNMEASURED_WITHOUT_KERNELS if node.arithmetic.converts_weights else UNMEASURED_NODE
+
+
+def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
+    """Speed of `node` with the weight formats and the recurrences of `card`."""
+    if not has_speeds(node):
+        speed = assumed_speed(node)
+        why = "its measured speed is implausible" if node.speeds else "speed not measured yet"
+        rates = NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
+    else:
+        rates = _measured_rates(node, node.speeds, card)
+    return replace(rates, experts=_unbatched_experts(rates.layers, card)) if node.has_discrete_gpu else rates
+
+
+def _unbatched_experts(speed: NodeSpeed, card: ModelCard) -> NodeSpeed | None:
+    """The speed of affine experts on CUDA, where MLX 0.32.4 reads an expert again for each of its tokens. None for other weights.
+
+    A GB10 then reaches 0.85 TFLOP/s instead of 20, which is its memory's rate (ml-explore/mlx#4339). Probes have only dense
+    layers, and calibration only decode steps of one session. Such a step keeps its time here, so nothing counts twice.
+    """
+    if not _AFFINE_KIND.fullmatch(engine_kind(card.weight_kind, Arithmetic.AS_STORED)):
+        return None
+    layers = (layer_work(each, Arithmetic.AS_STORED, 2) for each in set(card.layers))
+    per_byte = [each.flops_per_token / each.active_bytes(1) for each in layers if each.experts_per_token]
+    if not per_byte:
+        return None
+    flops = max(LEAST_RATE, min(speed.flops_per_second, max(per_byte) * speed.stream_bytes_per_second))
+    return replace(speed, flops_per_second=flops, layer_overhead_seconds=0.0, graph_seconds=0.0)
+
+
+def has_device_speeds(node: NodeCard, device: Device) -> bool:
+    """`has_speeds` for a device of llama.cpp."""
+    arithmetic = Arithmetic.FLOAT32_OVER_STORED if device.is_cpu else Arithmetic.AS_STORED
+    checks = [is_plausible(each.kind, each.speed, arithmetic, node.cpu_cores) for each in device.speeds]
+    return bool(checks) and all(checks)
+
+
+def gpus_beside_cpu(node: NodeCard) -> set[str]:
+    """The discrete GPUs of a node whose MLX has only the CPU. They are chosen before they are measured."""
+    return {each.device_id for each in node.devices if node.is_cpu and not each.shares_ram}
+
+
+def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
+    """`node_rates` for a device of llama.cpp. Other programs slow down only the CPU."""
+    device = node.device(device_id)
+    # Like the CPU kernels, llama.cpp computes with weights as they are stored, and has fused recurrences.
+    with_kernels = replace(node, computes_float32=True, keeps_weights=True, speeds=())
+    if device is not None and has_device_speeds(node, device):
+        return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), device.speeds, card)
+    if device_id == CPU_DEVICE:
+        like_mlx = node if node.is_cpu and node.keeps_weights else with_kernels  # the same cores, if those are measured
+        return replace(node_rates(like_mlx, card), assumed="speed with llama.cpp not measured yet")
+    cpu = device_rates(node, CPU_DEVICE, card)
+    layers, head = (speed.slower(1 / UNMEASURED_GPU_GAIN) for speed in (cpu.layers, cpu.head))
+    return NodeRates(layers, head, f"speed of {device_id} not measured yet")
+
+
+def _measured_rates(node: NodeCard, speeds: Collection[KindSpeed], card: ModelCard) -> NodeRates:
+    measured = {each.kind: each.speed for each in speeds}
+    kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
+    missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
+    layers, head = (measured.get(kind) or _slowest(measured.values()) for kind in kinds)
+    layers, has_all = with_recurrences(layers, measured.values(), node, card)
+    assumed = "" if has_all else "speed of recurrent layers not measured"
+    assumed = f"speed with {' and '.join(missing)} not measured, taken from its slowest format" if missing else assumed
+    # Measured speeds exclude the effect of other programs, which `slowdown` adds.
+    of_model = (slow.factor for each in speeds for slow in each.slow_models if slow.digest == card.digest)
+    slowdown = node.slowdown * max(of_model, default=1.0)
+    return NodeRates(_rounded(layers, slowdown), _rounded(head, slowdown), assumed)
+
+
+def with_recurrences(
+    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard, card: ModelCard
+) -> tuple[NodeSpeed, bool]:
+    """`speed` with the recurrences of `card`, and whether all were measured, with this format of weights or another."""
+    if not card.needs_snapshots:
+        return speed, True
+    is_earlier_release = bool(others) and not speed.attention_flops_per_second
+    if is_earlier_release:  # it captures no steps of such models
+        speed = replace(
+            speed, layer_overhead_seconds=speed.layer_overhead_seconds + speed.graph_seconds, graph_seconds=0.0
+        )
+    names = sorted({recurrence_of(layer) for layer in card.layers}.intersection(RECURRENCES))
+    found = {name: next(filter(None, (each.recurrence(name) for each in (speed, *others))), None) for name in names}
+    is_fused = node.platform.startswith("Darwin") or (node.arithmetic.has_kernels and not is_earlier_release)
+    recurrences = tuple(each or _assumed_recurrence(name, speed, is_fused) for name, each in found.items())
+    return replace(speed, recurrences=recurrences), all(found.values())
+
+
+def _assumed_recurrence(name: str, speed: NodeSpeed, is_fused: bool) -> RecurrenceSpeed:
+    """An estimate from the node's other speeds."""
+    step_bytes, token_flops = FUSED_RECURRENCE if is_fused and name != "scan" else UNFUSED_RECURRENCE
+    has_loop = name == "scan" or (name == "delta" and not is_fused)
+    return RecurrenceSpeed(
+        name,
+        speed.layer_overhead_seconds,
+        step_bytes / speed.stream_bytes_per_second,
+        speed.layer_overhead_seconds / 2 if has_loop else 0.0,
+        token_flops / speed.flops_per_second,
+    )
+
+
+def _slowest(speeds: Iterable[NodeSpeed]) -> NodeSpeed:
+    columns = list(zip(*(speed.numbers for speed in speeds), strict=True))
+    stream, flops, step, sampling, layer, cache, row, unpack, graph, attention = columns
+    # A 0 in these two columns means unlimited, so it is not the minimum.
+    row, unpack = (min((rate for rate in column if rate), default=0.0) for column in (row, unpack))
+    return NodeSpeed(
+        min(stream),
+        min(flops),
+        max(step),
+        max(sampling),
+        max(layer),
+        min(cache),
+        row,
+        unpack,
+        max(graph),
+        min(attention),
+    )
+
+
+def _rounded(speed: NodeSpeed, slowdown: float) -> NodeSpeed:
+    return NodeSpeed(
+        quantise(speed.stream_bytes_per_second) / slowdown,
+        quantise(speed.flops_per_second) / slowdown,
+        quantise(speed.step_overhead_seconds) * slowdown,
+        quantise(speed.sampling_seconds) * slowdown,
+        quantise(speed.layer_overhead_seconds) * slowdown,
+        _quantised_if_any(speed.cache_bytes_per_second) / slowdown,
+        _quantised_if_any(speed.row_bytes_per_second) / slowdown,
+        _quantised_if_any(speed.pass_bytes_per_second) / slowdown,
+        quantise(speed.graph_seconds) * slowdown,
+        _quantised_if_any(speed.attention_flops_per_second) / slowdown,
+        tuple(
+            RecurrenceSpeed(each.name, *(quantise(seconds) * slowdown for seconds in each.times))
+            for each in speed.recurrences
+        ),
+    )
+
+
+def _quantised_if_any(rate: float) -> float:
+    """Quantise an optional rate (0: none). A rate below LEAST_RATE counts as none: a division by it could overflow."""
+    return quantise(rate) if rate >= LEAST_RATE else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class LinkRates:
+    """Speed of a link."""
+
+    speed: LinkSpeed
+    assumed: str = ""
+    """Which part of it was not measured, as text. Empty if all was."""
+
+
+def link_rates(topology: Topology, source: NodeId, target: NodeId) -> LinkRates:
+    """Speed of the link `source` → `target`. If `source` has not measured it, the target's measurement is used."""
+    if source == target:
+        return LinkRates(WITHIN_A_NODE)
+    link, assumed = topology.link_between.get((source, target)), ""
+    if link is None and (link := topology.link_between.get((target, source))):
+        assumed = "measured in the other direction only"
+    if link is None and (link := topology.link_or_estimate(source, target)):
+        assumed = "estimated from network coordinates, not measured"
+    if link is None:
+        latency = UNMEASURED_RTT_SECONDS / 2
+        return LinkRates(LinkSpeed(latency, UNMEASURED_BANDWIDTH), "not measured yet")
+    speed = link.speed
+    if speed is None:
+        speed = LinkSpeed(link.latency_seconds, UNMEASURED_BANDWIDTH, link.message_seconds)
+        assumed = assumed or "bandwidth not measured yet"
+    return LinkRates(_with_loss(link, speed), assumed)
+
+
+def _with_loss(link: Link, speed: LinkSpeed) -> LinkSpeed:
+    loss = quantise(link.loss)
+    return LinkSpeed(
+        quantise(speed.latency_seconds) + loss * RETRANSMIT_SECONDS,
+        max(1e-3, quantise(speed.bandwidth_bytes_per_second) * (1 - loss)),
+        quantise(speed.message_seconds),
+    )

@@ -1,0 +1,162 @@
+"""The speed of a stage with an offload, from that of each device and of the disk. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Literal
+
+from meshinfer.planning.capacity.llama_memory import ARITHMETIC, llama_kv_format
+from meshinfer.planning.costs.cost import DeviceRun
+from meshinfer.planning.costs.measured import UNMEASURED_DISK, NodeRates, device_rates, node_rates
+from meshinfer.planning.costs.work import layer_work, model_work
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.prediction import StageAt
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.graph import quantise
+from meshinfer.topology.placement import Offload, Placement, Seat
+from meshinfer.topology.speed import BLOCK_KINDS, LEAST_RATE, NodeSpeed
+
+ExpertPlace = Literal["", "ram", "disk"]
+"""Empty: on the device of their layer."""
+_UPLOAD_BYTES_PER_SECOND, _UPLOADED_EFFICIENCY = 37e9, 0.5
+"""Fitted to one published `llama-bench` run of gpt-oss-120b on an RTX 3090: 380, 1,113 and 1,682 tokens/s with chunks of 512,
+2,048 and 4,096. The rate exceeds that of PCIe, because real routers use fewer experts than the cost model's."""
+_ROUTER_WAIT_SECONDS = 0.9e-3
+"""A GPU idles while a layer's choice of experts is read back: 35 ms in 40 layers on an M4 (ml-explore/mlx-lm#1438)."""
+_STACK_WAIT_SECONDS, _STACK_EXPERTS = 0.3e-3, 6
+"""The wait for a stack of misses that are converted or uploaded (0.2 to 0.35 ms there), and the experts of a full stack in Q4_K."""
+_CONVERSION_SECONDS, _CONVERSION_PASSES = 1e-3, 20
+"""Estimates for a GPU that converts GGUF blocks: the launch of a stack's 300 operations, and its memory traffic in sizes of the
+result."""
+_CPU_CONVERSION_BYTES_PER_SECOND = 1.5e8
+"""Measured without the CPU kernels, with Q4_K."""
+_SLOT_UPLOAD_BYTES_PER_SECOND = 6e9
+"""Half the rate of a laptop's PCIe 4.0 x8, because the bytes are first copied within the RAM."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerRun:
+    """Consecutive layers on one device, with their experts in one place."""
+
+    start: int
+    end: int
+    device_id: str
+    experts: ExpertPlace
+
+
+def layer_runs(start: int, end: int, offload: Offload) -> list[LayerRun]:
+    """The layers `[start, end)` as this offload divides them."""
+    begins, position = {start: CPU_DEVICE}, end - offload.gpu_layers
+    for each in offload.gpus:
+        begins[position] = each.device_id
+        position += each.layers
+    on_disk, in_ram = start + offload.disk_expert_layers, start + offload.cpu_expert_layers
+    runs: list[LayerRun] = []
+    device_id = CPU_DEVICE
+    for first, last in pairwise(sorted({*begins, on_disk, in_ram, end})):
+        device_id = begins.get(first, device_id)
+        experts = "disk" if first < on_disk else "ram" if first < in_ram and device_id != CPU_DEVICE else ""
+        runs.append(LayerRun(first, last, device_id, experts))
+    return runs
+
+
+def expert_speed(node: NodeCard, cpu: NodeRates, place: ExpertPlace, gpu: NodeRates | None = None) -> NodeSpeed | None:
+    """The speed of experts in this place. Those on the disk are read for every use, although the page cache may have some.
+
+    The CPU decodes with them. For a prefill chunk, llama.cpp uploads them to the `gpu` of their layer.
+    """
+    if not place:
+        return None
+    speed = cpu.layers
+    if gpu:
+        flops = _UPLOADED_EFFICIENCY * gpu.layers.flops_per_second
+        speed = replace(speed, flops_per_second=flops, pass_bytes_per_second=_UPLOAD_BYTES_PER_SECOND)
+    if place == "ram":
+        return speed
+    disk = _disk_rate(node.disk_bytes_per_second)
+    return replace(speed, stream_bytes_per_second=1 / (1 / disk + 1 / speed.stream_bytes_per_second))
+
+
+def cached_expert_speed(node: NodeCard, card: ModelCard, expert_slots: int) -> NodeSpeed | None:
+    """The speed of experts on MLX with this many slots; None without slots.
+
+    A use misses as often as an expert has no slot. Real routers repeat their choices, so that is cautious.
+    """
+    if not expert_slots:
+        return None
+    rates, layer = node_rates(node, card), max(card.layers, key=lambda each: each.experts)
+    speed, work = rates.experts or rates.layers, layer_work(layer, node.arithmetic, 2)
+    missed = 1 - expert_slots / max(expert_slots, layer.experts)
+    byte_seconds, stack_seconds = _filling_seconds(node, card, speed)
+    reading = missed * (1 / _disk_rate(node.disk_read_bytes_per_second) + byte_seconds)
+    unpacking = reading + (1 / speed.pass_bytes_per_second if speed.pass_bytes_per_second else 0.0)
+    unpacking += missed * stack_seconds / (_STACK_EXPERTS * max(1.0, work.expert_bytes))
+    all_hit = math.prod([1 - missed] * work.experts_per_token)
+    waiting = 0.0 if node.is_cpu else _ROUTER_WAIT_SECONDS + (1 - all_hit) * stack_seconds
+    return replace(
+        speed,
+        stream_bytes_per_second=1 / (reading + 1 / speed.stream_bytes_per_second),
+        pass_bytes_per_second=unpacking and 1 / unpacking,
+        layer_overhead_seconds=speed.layer_overhead_seconds + waiting,
+    )
+
+
+def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple[float, float]:
+    """What misses take besides their reads: for each byte, and for each stack. Nothing if they are read into their slots."""
+    converts = card.weight_kind in BLOCK_KINDS and not node.arithmetic.has_kernels
+    if node.is_cpu:
+        return converts / _CPU_CONVERSION_BYTES_PER_SECOND, 0.0
+    if not (converts or node.has_discrete_gpu):
+        return 0.0, 0.0
+    uploading = node.has_discrete_gpu / _SLOT_UPLOAD_BYTES_PER_SECOND
+    converting = converts * _CONVERSION_PASSES / speed.stream_bytes_per_second
+    return uploading + converting, _STACK_WAIT_SECONDS + converts * _CONVERSION_SECONDS
+
+
+def mlx_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:
+    """`StageSpeed.runs` of a seat of MLX."""
+    experts = cached_expert_speed(node, card, seat.offload.expert_slots)
+    return (DeviceRun(seat.start, seat.end, node_rates(node, card).layers, experts),) if experts else ()
+
+
+def _disk_rate(measured: float) -> float:
+    return quantise(measured) if measured >= LEAST_RATE else UNMEASURED_DISK
+
+
+def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
+    """A seat of llama.cpp, as predictions see it."""
+    runs = layer_runs(seat.start, seat.end, seat.offload)
+    used = [CPU_DEVICE] * any(run.experts for run in runs) + [run.device_id for run in runs]
+    rates = {device_id: device_rates(node, device_id, card) for device_id in dict.fromkeys(used)}
+    last = rates[runs[-1].device_id]
+    assumed = next((each.assumed for each in rates.values() if each.assumed), "")
+    if seat.offload.disk_expert_layers and not node.disk_bytes_per_second:
+        assumed = assumed or "speed of the disk not measured"
+    # Each device that takes part in a step has to be started and waited for.
+    overhead = sum(each.layers.step_overhead_seconds for each in rates.values())
+    cpu = rates.get(CPU_DEVICE, last)
+    gpus = {device_id: each for device_id, each in rates.items() if device_id != CPU_DEVICE}
+    return StageAt(
+        start=seat.start,
+        end=seat.end,
+        nodes=(seat.node_id,),
+        rates=(NodeRates(replace(last.layers, step_overhead_seconds=overhead), last.head, assumed),),
+        inner=None,
+        inner_assumed="",
+        sum_seconds=0.0,
+        work=model_work(
+            with_kv_format(card, llama_kv_format(card, placement.kv_format)), ARITHMETIC, placement.activations
+        ),
+        runs=tuple(
+            DeviceRun(
+                run.start,
+                run.end,
+                rates[run.device_id].layers,
+                expert_speed(node, cpu, run.experts, gpus.get(run.device_id)),
+            )
+            for run in runs
+        ),
+    )

@@ -1,0 +1,1 @@
+"""Which engine runs a seat, and which of its layers are on a GPU, in RAM or on the disk. Read `engines` first."""

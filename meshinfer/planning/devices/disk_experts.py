@@ -1,0 +1,132 @@
+"""Fits given seats into their nodes by leaving experts on the disk. Pure.
+
+A node's memory goes to these, in order:
+
+    1. the weights besides the experts, the KV cache, and the experts of one token
+    2. the usual snapshots
+    3. larger prefill chunks, because each chunk reads nearly all experts
+    4. further experts: slots in every layer on MLX, whole layers on llama.cpp
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from functools import reduce
+
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.capacity.llama_memory import LlamaNeeds
+from meshinfer.planning.capacity.memory import beside, with_usable
+from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
+from meshinfer.planning.costs.chunks import (
+    LARGEST_CHUNK_TOKENS,
+    expected_chunk_tokens,
+    with_fitting_chunk,
+    with_usual_chunk,
+)
+from meshinfer.planning.devices.offloads import Offloads
+from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk, with_vision, without_mtp
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import LLAMA_ENGINE, NO_OFFLOAD, Offload, Placement, Seat
+
+_CHUNK_SHARE = 1 / 4
+"""Of the memory that is left after the snapshots. Raising it speeds up prefill and slows decode."""
+_UNUSED_SHARE = 1 / 20
+"""Of a node's free memory, what further experts leave. That memory varies between the plan and its lease."""
+
+
+def slot_counts(card: ModelCard, nodes: Iterable[NodeCard]) -> range:
+    """The numbers of expert slots that a seat of MLX may have. None with a node of an earlier release, which would compute
+    another id for the placement.
+    """
+    if not reads_experts_from_disk(card) or any(node.fails_over_to_disk is None for node in nodes):
+        return range(0)
+    return range(max(each.experts_per_token for each in card.layers), max(each.experts for each in card.layers))
+
+
+def lacking_memory(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> set[NodeId]:
+    """The nodes that cannot hold their seats."""
+    return {seat.node_id for seat in memory_in_turn(card, placement, nodes, chunk_tokens) if seat.shortfall_bytes}
+
+
+def as_if_resident(placement: Placement) -> Placement:
+    """`placement` with the experts of its disks in the RAM, to compare their speeds."""
+
+    def in_ram(seat: Seat) -> Seat:
+        layers = max(seat.offload.cpu_expert_layers, seat.offload.disk_expert_layers)
+        return replace(seat, offload=NO_OFFLOAD if seat.offload.expert_slots else Offload(seat.offload.gpus, layers))
+
+    return replace(placement, seats=tuple(map(in_ram, placement.seats)))
+
+
+def with_experts_on_disk(
+    card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], usual_tokens: int, able: Collection[NodeId]
+) -> Placement:
+    """`placement` with experts on the disks of those `able` nodes that lack memory. The result needs a check.
+
+    It has no MTP head: a step with draft tokens reads the experts of them all.
+    """
+    slots = slot_counts(card, ())
+    placement = replace(with_usual_chunk(placement), mtp=False, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+    short = lacking_memory(card, placement, nodes, usual_tokens).intersection(able)
+
+    def fewest(seat: Seat) -> Offload:
+        if placement.engine_of(seat) == LLAMA_ENGINE:
+            return Offload(disk_expert_layers=seat.layers)
+        return _with_slots(seat, slots[0]) if slots else NO_OFFLOAD
+
+    least = _changed(placement, short, fewest)
+    most_snapshots = with_snapshots(card, least, nodes, usual_tokens).snapshots
+    least = replace(least, snapshots=min(most_snapshots, USUAL_SNAPSHOTS))
+    if not short or lacking_memory(card, least, nodes, usual_tokens):
+        return least
+
+    def limited(share: Callable[[int, int], int]) -> list[NodeCard]:
+        """`nodes`, where the short ones lose a `share` of their (free, spare) memory in each pool."""
+        seats = memory_in_turn(card, least, nodes, usual_tokens)
+
+        def limit(node: NodeCard) -> NodeCard:
+            full = reduce(beside, (each for each in seats if each.node_id == node.node_id), node)
+            return with_usable(node, lambda pool, usable: usable - share(node.free_bytes(pool), full.free_bytes(pool)))
+
+        return [limit(node) if node.node_id in short else node for node in nodes]
+
+    largest = replace(least, chunk_tokens=expected_chunk_tokens(card, least, nodes, LARGEST_CHUNK_TOKENS))
+    fitting = with_fitting_chunk(card, largest, limited(lambda _, spare: int(spare * (1 - _CHUNK_SHARE))), usual_tokens)
+    filled = least = replace(least, chunk_tokens=fitting.chunk_tokens)
+    for node in limited(lambda free, spare: min(spare, int(free * _UNUSED_SHARE))):
+        if node.node_id in short:
+            filled = _filled(card, filled, node, usual_tokens, slots)
+    return filled
+
+
+def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens: int, slots: range) -> Placement:
+    """Give the node's free memory to the experts of its seats. llama.cpp's seats come first: they may use a GPU."""
+    own = [seat for seat in placement.seats if seat.node_id == node.node_id]
+    plain = without_mtp(with_vision(card, wanted=placement.vision))
+    pool = placement.context_tokens, placement.concurrency, placement.chunk_tokens or usual_tokens, placement.kv_format
+    for index, seat in enumerate(own):
+        if placement.engine_of(seat) == LLAMA_ENGINE:
+            others = replace(placement, seats=(*own[:index], *own[index + 1 :]))
+            left = reduce(beside, memory_in_turn(card, others, [node], usual_tokens), node)
+            offloads = Offloads(LlamaNeeds(plain, *pool, placement.snapshots), left, allows_disk=True)
+            own[index] = replace(seat, offload=next(offloads.fitting(seat.start, seat.end), seat.offload))
+    by_start = {seat.start: seat.offload for seat in own}
+    if cached := [seat for seat in own if seat.offload.expert_slots]:
+        full = reduce(beside, memory_in_turn(card, replace(placement, seats=tuple(own)), [node], usual_tokens), node)
+        slot_bytes = sum(
+            it.expert.resident(node.arithmetic) for seat in cached for it in card.layers[seat.start : seat.end]
+        )
+        count = min(slots[0] + full.memory_free_bytes // max(1, slot_bytes), slots[-1])
+        by_start |= {seat.start: _with_slots(seat, count) for seat in cached}
+    return _changed(placement, {node.node_id}, lambda seat: by_start[seat.start])
+
+
+def _with_slots(seat: Seat, count: int) -> Offload:
+    return Offload(disk_expert_layers=seat.layers, expert_slots=count)
+
+
+def _changed(placement: Placement, node_ids: Collection[NodeId], offload: Callable[[Seat], Offload]) -> Placement:
+    seats = (replace(seat, offload=offload(seat)) if seat.node_id in node_ids else seat for seat in placement.seats)
+    return replace(placement, seats=tuple(seats))

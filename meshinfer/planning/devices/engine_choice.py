@@ -1,0 +1,141 @@
+"""Chooses between the previews of searches with different engines (`engines.combinations`). Pure.
+
+MLX alone is the default. Another preview replaces it if MLX has no plan, or if measurements show a clear gain. So noise changes
+no engine, and neither does a node whose probe has not run yet, unless it has a discrete GPU that MLX cannot use,
+or MLX without the CPU kernels. Only llama.cpp runs the MTP head of a GGUF file, so there MLX must be clearly faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.planning.capacity.pool_sizes import fits_in_order
+from meshinfer.planning.companions.mtp import is_head_worth_it
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.costs.measured import gpus_beside_cpu, has_device_speeds, has_speeds
+from meshinfer.planning.costs.stage_speeds import layer_runs
+from meshinfer.planning.devices.engines import BOTH, free_for
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import MAX_PLANS, Plan, Preview
+from meshinfer.planning.reports import engine_texts
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+
+
+def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
+    """The first of `previews` that no later one clearly beats, with the best plans of other engines as alternatives."""
+    found = [each for each in previews if each.plans]
+    if len(previews) == 1:
+        return previews[0]
+    if not found:  # the refusal with the most memory, of a search that could split the model if there is one
+        return max(reversed(previews), key=lambda each: _refusal_rank(each.refusals[0].constraint))
+    chosen = found[0]
+    for each in found[1:]:
+        other, default = each.plans[0], chosen.plans[0]
+        gains_head = other.placement.mtp > default.placement.mtp and is_head_worth_it(other, default)
+        if gains_head or is_clearly_better(topology, other, default):
+            chosen = each
+    best = chosen.plans[0]
+    others = {frozenset(each.plans[0].placement.engines): each.plans[0] for each in found}
+    del others[frozenset(best.placement.engines)]
+    alternatives = [
+        replace(each, reason=engine_texts.other_engines(best, each, is_measured=_are_measured(topology, best, each)))
+        for each in others.values()
+        if all(each.placement != listed.placement for listed in chosen.plans)
+    ]
+    # Where another engine is considered, the lack of one is no reason to list a node.
+    refusals = tuple(each for each in chosen.refusals if each.constraint != "engine" or chosen is previews[-1])
+    # A search with MLX alone rates a node without the CPU kernels at a fraction of its speed with llama.cpp.
+    misrated = {
+        node.node_id for node in topology.nodes if node.arithmetic.converts_weights and LLAMA_ENGINE in node.engines
+    }
+    declined = tuple(each for each in chosen.declined if each.node_id not in misrated or chosen is not previews[0])
+    plans = (*chosen.plans[: MAX_PLANS - len(alternatives)], *alternatives)
+    return replace(chosen, plans=plans, refusals=refusals, declined=declined)
+
+
+def _refusal_rank(constraint: str) -> int:
+    return {"memory": 2, "layers": 2, "cut": 1}.get(constraint, 0)
+
+
+def is_clearly_better(topology: Topology, other: Plan, default: Plan) -> bool:
+    """Whether `other` should replace a plan with more usual engines."""
+    assert other.prediction is not None
+    if other.prediction.objective == "fit" and len(other.memory) != len(default.memory):
+        return len(other.memory) < len(default.memory)
+    is_known = _are_measured(topology, other, default) or any(
+        gpu.device_id in gpus_beside_cpu(topology.by_id[seat.node_id])
+        for seat in other.placement.seats
+        for gpu in seat.offload.gpus
+    )
+    is_known = is_known or any(
+        topology.by_id[seat.node_id].arithmetic.converts_weights and default.placement.engine_of(seat) == DEFAULT_ENGINE
+        for seat in default.placement.seats
+    )
+    return is_known and worth_moving(default.objective_seconds, other.objective_seconds)
+
+
+def _are_measured(topology: Topology, *plans: Plan) -> bool:
+    return all(is_measured(topology, each.placement) for each in plans)
+
+
+def is_measured(topology: Topology, placement: Placement) -> bool:
+    """Whether the node of every seat has measured its engine, on all devices that run its layers."""
+    for seat in placement.seats:
+        node = topology.by_id[seat.node_id]
+        if placement.engine_of(seat) != LLAMA_ENGINE:
+            checks = [has_speeds(node)]
+        else:
+            devices = (node.device(run.device_id) for run in layer_runs(seat.start, seat.end, seat.offload))
+            checks = [each is not None and has_device_speeds(node, each) for each in devices]
+        if not all(checks):
+            return False
+    return True
+
+
+def with_disk_advice(
+    refused: Preview,
+    topology: Topology,
+    nodes: Sequence[NodeCard],
+    card: ModelCard,
+    workload: Workload,
+    constraints: Constraints,
+    prefill_chunk_tokens: int,
+) -> Preview:
+    """The refusal of a mixture of experts, with the advice to leave experts on the disk if it would then fit on `nodes`."""
+    if refused.refusals[0].constraint not in {"memory", "cut"}:
+        return refused
+    kv_format = DEFAULT_KV_FORMAT if constraints.kv_cache in ("", "auto") else constraints.kv_cache
+    terms = prefill_chunk_tokens, kv_format, replace(constraints, disk_experts="now")
+
+    def fits_on(among: Sequence[NodeCard]) -> bool:
+        return fits_in_order(card, workload.context_tokens, workload.concurrency, among, *terms)
+
+    staying = sorted((node for node in nodes if not node.takes_nothing), key=lambda node: -free_for(node, card))
+    if fits_on(staying):
+        if constraints.disk_experts:
+            return refused
+        return with_advice(refused, engine_texts.disk_would_help(card), fits_from_disk=True)
+    lacking = [node.node_id for node in staying if node.reads_gguf and LLAMA_ENGINE not in node.extras]
+    installed = [
+        replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
+        for node in staying
+    ]
+    if lacking and constraints.engine != DEFAULT_ENGINE and fits_on(installed):
+        return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking), fits_from_disk=True)
+    return refused
+
+
+def with_advice(refused: Preview, advice: str, *, fits_from_disk: bool = False) -> Preview:
+    """The preview with these sentences at the end of its first refusal."""
+    first, *rest = refused.refusals
+    text = f"{first.explanation[: 2047 - len(advice)]} {advice}" if advice else first.explanation
+    remedy = f"{first.remedy} {advice}".strip()[:1024] if first.remedy else ""
+    first = replace(
+        first, explanation=text[:2048], remedy=remedy, fits_from_disk=fits_from_disk or first.fits_from_disk
+    )
+    return replace(refused, refusals=(first, *rest))

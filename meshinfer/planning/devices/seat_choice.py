@@ -1,0 +1,236 @@
+"""Chooses the engine and the devices of a seat on a node that has llama.cpp, and presents the node to the searches. Pure.
+
+For a range of blocks, the choice is exact: the fastest offload that fits (`offloads`), or MLX unless that offload is clearly
+faster by measurements of both, or has a discrete GPU where MLX has only the CPU. MLX without the CPU kernels, as on Windows, is
+ten times slower, so there the assumed speeds are enough.
+
+The searches need hosts whose cost is a sum over blocks. But a block costs more once the GPU is full, and more again once the RAM
+is. So the node becomes several hosts, its *levels*: each holds more blocks than the one before, and has their mean cost.
+
+    J per block │              ┌───────  level 3: VRAM and RAM
+                │       ┌──────┘         level 2
+                │ ──────┘                level 1: what fits into VRAM
+                └────────────────────── blocks
+
+`exact_cuts` then moves the cuts of the best pipelines by their exact costs.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import pairwise
+from math import sqrt
+
+from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds, llama_devices
+from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.costs.measured import device_rates, gpus_beside_cpu, has_device_speeds, has_speeds
+from meshinfer.planning.costs.stage_speeds import ExpertPlace, expert_speed, layer_runs
+from meshinfer.planning.devices.offloads import Offloads
+from meshinfer.planning.search.stage_hosts import NodeTraits, StageHost, StageHosts, with_layer_count
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, NO_OFFLOAD, Offload
+
+SAME_LEVEL = 1.03
+"""Costs per block within this factor count as equal."""
+
+
+@dataclass(frozen=True, slots=True)
+class SeatChoice:
+    """How a node runs a range of blocks."""
+
+    engine: str
+    offload: Offload
+    cost: int
+    """J of the stage."""
+    chunk_cost: int
+    """As `StageHost.chunk_cost`."""
+    main: StageHost
+    """The times of MLX, or of the device that has the last layer."""
+
+
+class NodeEngines:
+    """The choices of one node in one planning problem. Ranges are positions in `by_block.bounds`.
+
+    Args:
+        node: it offers llama.cpp.
+        traits: those with MLX.
+        needs: the model's with llama.cpp.
+        by_block: makes the problem's hosts.
+        by_layer: the same with a position before every layer, since an offload may divide a block.
+        has_mlx: whether MLX is a choice too.
+        allows_disk: whether experts may stay on the disk.
+    """
+
+    def __init__(
+        self,
+        node: NodeCard,
+        traits: NodeTraits,
+        needs: LlamaNeeds,
+        by_block: StageHosts,
+        by_layer: StageHosts,
+        *,
+        has_mlx: bool,
+        allows_disk: bool,
+    ) -> None:
+        self._node, self._traits, self._needs = node, traits, needs
+        self._by_block, self._by_layer, self._bounds = by_block, by_layer, by_block.bounds
+        self._mlx = by_block.node(replace(traits, layers=0)) if has_mlx else None
+        devices = llama_devices(node)
+        self._rates = {each.device_id: device_rates(node, each.device_id, needs.card) for each in devices}
+        self._measured = {each.device_id for each in devices if has_device_speeds(node, each)}
+        self._times: dict[tuple[str, ExpertPlace], StageHost] = {}
+        gpus = sorted((each for each in devices if not each.is_cpu), key=lambda gpu: self._on(gpu.device_id).run[-1])
+        self._offloads = Offloads(needs, node, allows_disk=allows_disk, gpus=gpus)
+        self._choices: dict[tuple[int, int], SeatChoice | None] = {}
+
+    # --- one range ------------------------------------------------------------------------------
+
+    def choice(self, start: int, end: int) -> SeatChoice | None:
+        """How to run these blocks. None if they do not fit."""
+        if (start, end) not in self._choices:
+            self._choices[start, end] = self._choose(start, end)
+        return self._choices[start, end]
+
+    def engine_and_offload(self, start: int, end: int) -> tuple[str, Offload]:
+        """Those of `choice`. If the blocks do not fit, those that lack the least memory."""
+        if chosen := self.choice(start, end):
+            return chosen.engine, chosen.offload
+        first, last = self._bounds[start], self._bounds[end]
+        fullest = self._offloads.fullest(first, last)
+        if self._mlx is not None:
+            mlx = self._by_block.capacity(self._traits)
+            lacking = self._needs.seat_memory(first, last, fullest, self._node).shortfall_bytes
+            if mlx.need(first, last) - mlx.free_bytes <= lacking:
+                return DEFAULT_ENGINE, NO_OFFLOAD
+        return LLAMA_ENGINE, fullest
+
+    def _choose(self, start: int, end: int) -> SeatChoice | None:
+        first, last = self._bounds[start], self._bounds[end]
+        offloads = (self._priced(first, last, each) for each in self._offloads.fitting(first, last))
+        llama = min(offloads, key=lambda each: each.cost, default=None)
+        if self._mlx is None or not self._mlx.allows(start, end):
+            return llama
+        cost = self._mlx.cost(start, end)
+        if llama and worth_moving(cost, llama.cost):
+            used = {run.device_id for run in layer_runs(first, last, llama.offload)}
+            is_measured = has_speeds(self._node) and used <= self._measured
+            if is_measured or used & gpus_beside_cpu(self._node) or self._node.arithmetic.converts_weights:
+                return llama
+        return SeatChoice(DEFAULT_ENGINE, NO_OFFLOAD, cost, self._mlx.chunk_cost(start, end), self._mlx)
+
+    def _priced(self, first: int, last: int, offload: Offload) -> SeatChoice:
+        """llama.cpp with this offload of the layers `[first, last)`."""
+        runs = layer_runs(first, last, offload)
+        cost = chunk = 0
+        for run in runs:
+            host = self._on(run.device_id, run.experts)
+            cost += host.run[run.end] - host.run[run.start]
+            chunk += host.chunk[run.end] - host.chunk[run.start]
+        for device_id in {*(run.device_id for run in runs), *(CPU_DEVICE for run in runs if run.experts)}:
+            cost, chunk = cost + self._on(device_id).once, chunk + self._on(device_id).chunk_once
+        main = self._on(runs[-1].device_id)
+        if first == 0:
+            cost, chunk = cost + main.first_once, chunk + main.first_chunk_once
+        cost += main.last_once if last == self._bounds[-1] else 0
+        return SeatChoice(LLAMA_ENGINE, offload, cost, chunk, main)
+
+    def _on(self, device_id: str, experts: ExpertPlace = "") -> StageHost:
+        """The times of all layers on a device, by layer."""
+        if (device_id, experts) not in self._times:
+            gpu = None if device_id == CPU_DEVICE else self._rates[device_id]
+            traits = replace(
+                self._traits,
+                rates=self._rates[device_id],
+                arithmetic=ARITHMETIC,
+                kv_format=self._needs.kv_format,
+                experts=expert_speed(self._node, self._rates[CPU_DEVICE], experts, gpu) if experts else None,
+            )
+            self._times[device_id, experts] = replace(self._by_layer.times(traits), engine=LLAMA_ENGINE)
+        return self._times[device_id, experts]
+
+    # --- for the searches -----------------------------------------------------------------------
+
+    @cached_property
+    def _latest(self) -> tuple[int, ...]:
+        """As `StageHost.latest`, with either engine."""
+        bounds, last = self._bounds, len(self._bounds) - 1
+        ends: list[int] = []
+        end = 0
+        for start in range(last + 1):
+            end = max(end, start, self._mlx.latest[start] if self._mlx else 0)
+            fits = partial(self._offloads.fits, bounds[start])
+            if start == 0:
+                end += bisect_left(bounds[end + 1 :], True, key=lambda bound, fits=fits: not fits(bound))
+            while end < last and fits(bounds[end + 1]):
+                end += 1
+            ends.append(end)
+        return tuple(ends)
+
+    @cached_property
+    def capacity(self) -> NodeCapacity:
+        """The node's pools as one."""
+        needs, count = self._needs, self._bounds[-1]
+        everywhere, first = needs.in_ram_anyway(count - 1, count - 1).total, needs.on_cpu(0, 0, NO_OFFLOAD).total
+        last = needs.on_cpu(count, count, NO_OFFLOAD).total
+        sums = RangeNeeds(needs.whole, max(0, first - everywhere), last - everywhere, 0, everywhere)
+        reach = {first: self._bounds[end] for first, end in zip(self._bounds, self._latest, strict=True)}
+        return NodeCapacity(sums, self._node.runner_overhead_bytes, self._offloads.free_bytes, reach)
+
+    def hosts(self, halvings: int) -> tuple[StageHost, ...]:
+        """Its levels, the roomiest last. There are at most 2 ** `halvings` + 1."""
+        latest = self._latest
+        start = max(range(len(latest)), key=lambda position: latest[position] - position)
+        most = latest[start] - start
+        shape = self._in_blocks(min(map(self._on, self._rates), key=lambda host: host.run[-1]))
+        if not most:
+            return (replace(shape, latest=latest),)
+
+        def relative_cost(blocks: int) -> float:
+            host = self._level(start, start + blocks, shape)
+            return host.run[-1] / max(1, shape.run[-1])
+
+        counts = [*_level_sizes(relative_cost, most, halvings), most]
+        levels = [self._level(start, start + blocks, shape) for blocks in counts]
+        if self._traits.layers:
+            return (with_layer_count(replace(levels[-1], latest=latest), self._traits.layers, self._bounds),)
+        return tuple(
+            replace(host, latest=tuple(min(end, position + blocks) for position, end in enumerate(latest)))
+            for host, blocks in zip(levels, counts, strict=True)
+        )
+
+    def _level(self, start: int, end: int, otherwise: StageHost) -> StageHost:
+        """A host in which these blocks cost what they do with their choice, and all others in proportion."""
+        if (chosen := self.choice(start, end)) is None:
+            return otherwise
+        if chosen.engine == DEFAULT_ENGINE:
+            return chosen.main
+        host = self._in_blocks(chosen.main)
+        run = _scaled(host.run, start, end, chosen.cost - host.cost(start, end))
+        return replace(
+            host, run=run, chunk=_scaled(host.chunk, start, end, chosen.chunk_cost - host.chunk_cost(start, end))
+        )
+
+    def _in_blocks(self, by_layer: StageHost) -> StageHost:
+        run, chunk = (tuple(sums[bound] for bound in self._bounds) for sums in (by_layer.run, by_layer.chunk))
+        return replace(by_layer, run=run, chunk=chunk, soonest=tuple(range(1, len(self._bounds) + 1)))
+
+
+def _scaled(sums: Sequence[int], start: int, end: int, more: int) -> tuple[int, ...]:
+    """Prefix sums, scaled so that the range `[start, end)` takes `more`."""
+    part = sums[end] - sums[start]
+    return tuple(each * (part + more) // part for each in sums) if part and more else tuple(sums)
+
+
+def _level_sizes(cost: Callable[[int], float], most: int, halvings: int) -> list[int]:
+    """Numbers of blocks below `most` at which the rising `cost` per block passes steps of equal ratio."""
+    steps = [cost(1) * SAME_LEVEL, cost(most)]
+    if steps[0] >= steps[1]:
+        return []
+    for _ in range(halvings):  # `sqrt` gives the same bits on every machine, `pow` does not
+        steps = sorted([*steps, *(sqrt(low * high) for low, high in pairwise(steps))])
+    return sorted({bisect_right(range(1, most), step, key=cost) for step in steps[:-1]} - {0})

@@ -1,0 +1,219 @@
+"""The last repair of a mixture of experts: a remaining node takes the lost layers, and reads experts from its disk. Pure.
+
+    before    │ ann 0–19 │ ben 20–39 │       │ ann 0–12 │ ben 13–26 │ cai 27–39 │
+    after     │ ann 0–39, from disk  │       │ ann, disk│ ben 13–26 │ ann, disk │
+
+The KV format stays, and so does each layer's engine if the node has it. So the stored blocks restore the conversations.
+The result names the placement that it stands in for, to which `serving.placement.disk_failover` returns.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, product
+
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import format_rate
+from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit, fits_in_some_order, pool_sizes
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.devices.disk_experts import as_if_resident, with_experts_on_disk
+from meshinfer.planning.devices.engine_choice import is_measured
+from meshinfer.planning.devices.engines import MLX_ALONE, engines_on
+from meshinfer.planning.failover.restore import prefill_seconds
+from meshinfer.planning.files.stored_layers import stores
+from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.search.placement_check import predict_placement, validate_placement
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, Placement, Seat
+
+LEAST_TOKENS_PER_SECOND = 1.0
+"""For a short conversation. Below this, a response of 600 tokens takes longer than the default wait for the node."""
+LONGEST_RECOMPUTE_SECONDS = 120.0
+"""A repair in memory that cannot use the blocks goes first if it computes the conversation again within this time."""
+WAIT_SECONDS = 30.0, 120.0
+"""Bounds of the wait for a silent node. The first covers a change of the Wi-Fi network."""
+_MOST_TAKERS = 4
+"""Nodes that are tried. Raising it slows `status` in a large mesh."""
+
+
+def silent_wait_seconds(pause_seconds: float) -> float:
+    """How long responses wait for a silent node before a switch with this pause. The return takes as long again."""
+    least, most = WAIT_SECONDS
+    return min(max(least, 2 * pause_seconds), most)
+
+
+@dataclass(frozen=True, slots=True)
+class DiskRepair:
+    """One search for such a repair."""
+
+    old: Placement
+    card: ModelCard
+    """Without a draft model: a step with draft tokens reads the experts of them all."""
+    left: Topology
+    """The remaining nodes, with the memory of `old` free."""
+    chunk_tokens: int
+    images: bool = False
+    unfit: Collection[NodeId] = ()
+    """Nodes whose runners keep failing."""
+
+    def best(self, tokens: int) -> Plan | str:
+        """The repair for a conversation of `tokens`, or why there is none. Its pool is the largest that costs little speed."""
+        if isinstance(fastest := self._fastest(tokens), str):
+            return fastest
+        seats, least = fastest
+        larger = filter(None, (self._with_pool(seats, tokens, each) for each in self._pools(tokens)[:-1]))
+        return next((it for it in larger if not worth_moving(_token_seconds(it), _token_seconds(least))), least)
+
+    def why_not(self, tokens: int, only_on: NodeId | None = None) -> str:
+        """Why a conversation of `tokens` has no repair, as a clause. Empty if it has one."""
+        return found if isinstance(found := self._fastest(tokens, only_on), str) else ""
+
+    def longest_tokens(self) -> int:
+        """The longest conversation that has a repair."""
+        limit = context_limit(self.card)
+        if not self.why_not(limit):
+            return limit
+        contexts = range(CONTEXT_STEP, limit, CONTEXT_STEP)
+        count = bisect_left(contexts, True, key=lambda tokens: bool(self.why_not(tokens)))
+        return contexts[count - 1] if count else 0
+
+    def fits_memory(self, tokens: int, *, keeps_blocks: bool) -> bool:
+        """Whether the remaining nodes hold the conversation without a disk."""
+        old = self.old
+        engine = old.engines[0] if keeps_blocks and len(old.engines) == 1 else old.forced_engine
+        kv_format = old.kv_format if keeps_blocks else old.kv_cache or "q8"
+        terms = self.left.nodes, self.chunk_tokens, kv_format, Constraints(engine=engine)
+        return fits_in_some_order(self.card, tokens, *terms)
+
+    def beats_memory(self, plan: Plan, tokens: int) -> bool:
+        """Whether `plan` goes before a repair in memory with another KV format or engine."""
+        if not self.fits_memory(tokens, keeps_blocks=False):
+            return True
+        seconds = prefill_seconds(as_if_resident(plan.placement), self.left, self.card, 0, tokens, self.chunk_tokens)
+        return seconds > LONGEST_RECOMPUTE_SECONDS
+
+    def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], Plan] | str:
+        """The best seats, and their plan with a pool that just holds the conversation; or why there are none."""
+        if why := self._obstacle:
+            return why
+        best: tuple[list[Seat], Plan] | None = None
+        for taker, pool in product(self._takers, self._pools(tokens)[-1:]):
+            seats = self._seats(taker)
+            plan = self._with_pool(seats, tokens, pool) if only_on in {None, taker.node_id} else None
+            if plan and (best is None or worth_moving(_token_seconds(best[1]), _token_seconds(plan))):
+                best = seats, plan
+        if best is None:
+            return "its other weights and its KV cache do not fit"
+        rate = self._known_rate(best[1], tokens)
+        if rate >= LEAST_TOKENS_PER_SECOND or self.old.allows_disk_experts:
+            return best
+        # Only memory limits the length. Otherwise the listed context would follow each measurement of speed.
+        why = self.why_not(CONTEXT_STEP, only_on) if tokens > CONTEXT_STEP else _too_slow(rate)
+        return why or best
+
+    @property
+    def _obstacle(self) -> str:
+        """Why no conversation has a repair."""
+        if not any(layer.experts for layer in self.card.layers):
+            return "it is a dense model"
+        if earlier := [node.name for node in self.left.nodes if node.fails_over_to_disk is None]:
+            return f"{min(earlier)} runs an earlier release"
+        if not self._able:
+            is_off = any(not node.fails_over_to_disk for node in self.left.nodes)
+            return "the setting failover_to_disk is off" if is_off else "no other laptop can run it"
+        if not reads_experts_from_disk(self.card) and self.old.engines == MLX_ALONE:
+            return "MLX cannot read its experts one by one"
+        return "" if self._takers else "no other laptop has the files of those layers"
+
+    @property
+    def _able(self) -> list[NodeCard]:
+        able = (node for node in self.left.nodes if node.fails_over_to_disk and node.node_id not in self.unfit)
+        return [node for node in able if engines_on(node, self.card)]
+
+    @property
+    def _lost(self) -> list[Seat]:
+        """A tensor group cannot read experts from a disk, so one node takes all of its model."""
+        is_pipeline = self.old.strategy == "pipeline"
+        return [seat for seat in self.old.leads if not is_pipeline or seat.node_id not in self.left.by_id]
+
+    @property
+    def _takers(self) -> list[NodeCard]:
+        """The nodes with the files of all lost layers. Those with a replica of their blocks come first."""
+        lost = self._lost
+
+        def rank(node: NodeCard) -> tuple[bool, int, NodeId]:
+            has_blocks = any(each.seat in lost and not each.is_futile for each in node.backups or ())
+            return not has_blocks, -node.memory_free_bytes, node.node_id
+
+        able = (node for node in self._able if all(stores(node, self.card, it.start, it.end) for it in lost))
+        return sorted(able, key=rank)[: _MOST_TAKERS if lost else 1]
+
+    def _pools(self, tokens: int) -> list[Workload]:
+        home = self.old.stands_in_for or self.old
+        return pool_sizes(Workload(home.context_tokens, home.concurrency), tokens, context_limit(self.card))
+
+    def _seats(self, taker: NodeCard) -> list[Seat]:
+        """The seats with the lost layers on `taker`, joined to its own where possible. Changed ones have no offload yet."""
+        old, lost, engines = self.old, self._lost, engines_on(taker, self.card)
+
+        def place(seat: Seat) -> tuple[NodeId, str]:
+            engine = old.engine_of(seat)
+            if seat not in lost:
+                return seat.node_id, engine
+            return taker.node_id, engine if engine in engines else engines[0]
+
+        seats: list[Seat] = []
+        for (node_id, engine), group in groupby(old.leads, place):
+            first, *rest = group
+            is_kept = not rest and first not in lost and not first.offload.disk_expert_layers
+            new = Seat(node_id, first.start, (first, *rest)[-1].end, engine="" if engine == old.engine else engine)
+            seats.append(first if is_kept else new)
+        return seats
+
+    def _with_pool(self, seats: Sequence[Seat], tokens: int, pool: Workload) -> Plan | None:
+        old = self.old
+        placement = replace(
+            old,
+            seats=tuple(seats),
+            strategy="pipeline",
+            channel=DIRECT,
+            context_tokens=pool.context_tokens,
+            concurrency=pool.concurrency,
+            activations=old.activations if len(seats) > 1 else "exact",
+            draft="",
+            auto_draft=None,
+            vision=self.images or (old.vision and seats[0] == old.seats[0]),
+            stands_in_for=old.stands_in_for or replace(old, auto_draft=None),
+        )
+        able = [node.node_id for node in self._able]
+        placement = with_experts_on_disk(self.card, placement, self.left.nodes, self.chunk_tokens, able)
+        if not placement.has_disk_experts:
+            return None
+        workload = Workload(images=self.images, cached_tokens=tokens)
+        terms = self.left, self.card
+        verdict = validate_placement(
+            placement, *terms, may_fetch=True, prefill_chunk_tokens=self.chunk_tokens, workload=workload
+        )
+        return verdict if isinstance(verdict, Plan) else None
+
+    def _known_rate(self, plan: Plan, tokens: int) -> float:
+        """Its tokens per second. An unmeasured node is assumed to be very slow, so there only the disk counts."""
+        seconds = _token_seconds(plan)
+        if not is_measured(self.left, plan.placement):
+            workload = Workload(plan.placement.context_tokens, plan.placement.concurrency, cached_tokens=tokens)
+            seconds -= predict_placement(as_if_resident(plan.placement), self.left, self.card, workload).tpot_seconds
+        return 1 / max(seconds, 1e-6)
+
+
+def _too_slow(rate: float) -> str:
+    return f"it would decode only {format_rate(rate)} tokens/s"
+
+
+def _token_seconds(plan: Plan) -> float:
+    assert plan.prediction is not None
+    return plan.prediction.tpot_seconds

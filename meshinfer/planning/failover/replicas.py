@@ -1,0 +1,277 @@
+"""Which node is the *backup* of a seat: the one that would take its layers if its node were lost. Pure.
+
+The backup holds the second copy of the seat's files and the replica of its KV cache, and may keep the layers loaded as a standby.
+That of an embedder holds only the files.
+It is on another machine, and has the seat's engine. The first difference in this order decides:
+
+    1. it has a store for blocks
+    2. it has no seat of the placement. Such a node counts only if it has room for the seat
+    3. it may read the seat's experts from its disk, and a backup has found no repair in memory
+    4. it is the backup already, as its card says
+    5. it has room for the seat, beside its own, or runs another instance with the same layers
+    6. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
+    7. it has the files
+    8. it is faster, if the seat is a whole model: its standby also shares prefills and takes parallel requests
+
+A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
+one later change: from a node with a seat to a node without.
+
+Nothing is copied for a seat without whose machine the model runs nowhere (`can_repair`). For a repair from its disk, a backup
+copies files only if it is an origin of the model. A node that only lends memory stores nothing for that.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from meshinfer.base.ids import NodeId, digest_hex
+from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, fits_in_some_order
+from meshinfer.planning.devices.engines import engines_on, free_for, offers
+from meshinfer.planning.failover.losses import PlacedModel
+from meshinfer.planning.files.stored_layers import has_files, missing_ranges, stored_layers
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.topology.card import BackupReport, HeldModel, NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import KvFormat
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+_FREE_DISK_SHARE = 0.1
+"""What a copy for a repair from the disk must leave free of it."""
+
+
+def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
+    """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` covers all live nodes."""
+    backup = None if placement.embedder else backup_node(placement, seat_index, cards)
+    if backup is None or not backup.stores_cache:
+        return None
+    report = backup_report(backup, placement, placement.seats[seat_index])
+    return None if report and report.is_futile else backup.node_id
+
+
+def can_repair(
+    placement: Placement,
+    seat: Seat,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> bool:
+    """Whether the model runs without the seat's machine and without other models: in memory, or from the backup's disk."""
+    if _fits_memory(placement, seat, card, live, absent, chunk_tokens):
+        return True
+    backup = backup_node(placement, placement.seats.index(seat), live)
+    if backup is None or not (
+        has_files(backup, placement, seat.start, seat.end) or _copies(backup, placement, seat, card, live)
+    ):
+        return False
+    return _runs_from_disk(backup, placement, seat, card, live, chunk_tokens)
+
+
+def _fits_memory(
+    placement: Placement,
+    seat: Seat,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> bool:
+    """Whether these nodes hold the model without the seat's machine, with all last resorts."""
+    if placement.embedder:  # it is never split, so only a node with room becomes its backup
+        return True
+    staying = (each for each in live if not each.takes_nothing)
+    nodes = _remaining(seat, card, [*{each.node_id: each for each in (*absent, *staying)}.values()])
+    workload, constraints = PlacedModel(card, placement).last_resort
+    formats: set[KvFormat] = {placement.kv_format, placement.kv_cache or "q8"}
+    return any(
+        fits_in_some_order(card, workload.context_tokens, nodes, chunk_tokens, it, constraints) for it in formats
+    )
+
+
+def _runs_from_disk(
+    backup: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard], chunk_tokens: int
+) -> bool:
+    """Whether the backup could take the seat with experts on its disk, once it has the files."""
+    whole = replace(backup, models=(HeldModel(card.model_id, card.digest, 1),))
+    nodes = (whole if each.node_id == backup.node_id else each for each in live)
+    emptied = Topology.of((each.emptied for each in nodes), ())
+    search = PlacedModel(card, placement).disk_repair(emptied, [seat.node_id], chunk_tokens)
+    return not search.why_not(CONTEXT_STEP, only_on=backup.node_id)
+
+
+def _copies(node: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard]) -> bool:
+    """Whether the node should store the seat's layers for a repair from its disk."""
+    if any(part.is_share for each in live for part in each.parts if part.digest == card.digest):
+        return False  # a user who spreads a model wants no node to store all of it
+    missing = sum(end - start for start, end in missing_ranges(stored_layers(node, card), seat.start, seat.end))
+    if not missing and not any(_is_origin(each, placement) for each in live):
+        return True  # after a restart, the next request will tell
+    need_bytes = _file_bytes(placement, seat, live) * missing // seat.layers + _FREE_DISK_SHARE * node.disk_total_bytes
+    has_disk = not missing or node.disk_free_bytes is None or node.disk_free_bytes >= need_bytes
+    return has_disk and _is_origin(node, placement)
+
+
+def _is_origin(node: NodeCard, placement: Placement) -> bool:
+    return any(each.model_id == placement.model_id for each in node.request_sizes)
+
+
+def spare_layers(
+    placement: Placement,
+    own_id: NodeId,
+    card: ModelCard,
+    live: Sequence[NodeCard],
+    absent: Sequence[NodeCard],
+    chunk_tokens: int,
+) -> tuple[tuple[int, int], ...]:
+    """The ranges of other nodes' layers whose files this node should have for a repair, whether or not it has them.
+
+    The backup of a tensor group's first rank has the whole layers. The other ranks get no copies of their own.
+    """
+    present = [each for each in live if not each.takes_nothing]
+    found: list[tuple[int, int]] = []
+    for index, seat in enumerate(placement.seats):
+        if not seat.rank and (backup := backup_node(placement, index, live)):
+            own = [span for node_id, span in _shares(placement, seat, card, backup, present) if node_id == own_id]
+            is_backup = backup.node_id == own_id
+            if (own or is_backup) and _fits_memory(placement, seat, card, live, absent, chunk_tokens):
+                found += own
+            elif is_backup and _copies(backup, placement, seat, card, live):
+                terms = backup, placement, seat, card, live, chunk_tokens
+                found += [(seat.start, seat.end)] if _runs_from_disk(*terms) else ()
+    return tuple(found)
+
+
+def _shares(
+    placement: Placement, seat: Seat, card: ModelCard, backup: NodeCard, present: Sequence[NodeCard]
+) -> Iterator[tuple[NodeId, tuple[int, int]]]:
+    """Divides a seat's layers: the backup gets as many as its memory holds, and the largest other nodes the rest."""
+    others = (each for each in _remaining(seat, card, present) if each.node_id != backup.node_id)
+    # After the loss of the last stage, the one before it becomes the last, and passes its first layers on.
+    is_reversed = seat.start > 0 and seat.end == placement.layer_count
+    left = range(seat.start, seat.end)[:: -1 if is_reversed else 1]
+    for node in (backup.emptied, *others):
+        room_bytes = free_for(node, card, placement.forced_engine) - node.runner_overhead_bytes
+        sizes = list(accumulate(card.layers[at].weights.resident(node.arithmetic) for at in left))
+        count = bisect_right(sizes, room_bytes)
+        if count:
+            yield node.node_id, (min(left[:count]), max(left[:count]) + 1)
+        if not (left := left[count:]):
+            return
+    yield backup.node_id, (min(left), max(left) + 1)  # for a node that is away
+
+
+def _remaining(seat: Seat, card: ModelCard, nodes: Sequence[NodeCard]) -> list[NodeCard]:
+    """The nodes of other machines that can run the model, with all their memory free, the largest first."""
+    machine = next((each.machine_id for each in nodes if each.node_id == seat.node_id), seat.node_id)
+    others = (each for each in nodes if each.machine_id != machine and engines_on(each, card))
+    largest = sorted(others, key=lambda each: (-each.memory_usable_bytes, each.node_id))[: card.layer_count]
+    return [each.emptied for each in largest]
+
+
+def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeCard | None:
+    """The backup of a seat; None if no other machine could take it. The seat's own node may be lost already."""
+    seat, by_id = placement.seats[seat_index], {card.node_id: card for card in cards}
+    own, engine = by_id.get(seat.node_id), placement.engine_of(seat)
+    machine = own.machine_id if own else seat.node_id
+    file_bytes = _file_bytes(placement, seat, by_id.values())
+    need_bytes = _promised_bytes(placement, seat_index, own) or file_bytes
+    stage = placement.stage_of(seat_index)
+    distances: dict[NodeId, tuple[int, bool]] = {}
+    for position, indices in enumerate(placement.stages):
+        for node_id in (placement.seats[index].node_id for index in indices):
+            distance = abs(position - stage), position < stage
+            distances[node_id] = min(distance, distances.get(node_id, distance))
+
+    is_futile = any(each.is_futile for each in announced_backups(placement, seat, by_id.values()).values())
+    ranked: list[tuple[tuple[object, ...], NodeCard]] = []
+    for card in by_id.values():
+        if card.machine_id == machine or card.takes_nothing or not offers(card, engine):
+            continue
+        if placement.embedder and not card.runs_embedders:
+            continue
+        is_backup = backup_report(card, placement, seat) is not None
+        stores = has_files(card, placement, seat.start, seat.end, seat.rank, seat.ranks)
+        has_disk = stores or card.disk_free_bytes is None or card.disk_free_bytes >= file_bytes
+        has_room = is_backup or _runs_whole(card, placement) or (has_disk and _free_bytes(card, engine) >= need_bytes)
+        has_seat = card.node_id in distances
+        if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
+            continue
+        hops, is_before = distances.get(card.node_id, (0, False))
+        # With room, the layers move as they are, and a node with the files is the better one.
+        nearness = (not stores, hops) if has_room else (hops, not stores)
+        spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
+        speed = _flops(card) if len(placement.seats) == 1 else 0.0
+        reads = is_futile and bool(card.fails_over_to_disk) and (stores or _is_origin(card, placement))
+        kind = not card.stores_cache, has_seat, not reads
+        rank = (*kind, not is_backup, not has_room, nearness, is_before, -speed, spread)
+        ranked.append((rank, card))
+    return min(ranked, key=lambda each: each[0])[1] if ranked else None
+
+
+def backup_report(card: NodeCard, placement: Placement, seat: Seat) -> BackupReport | None:
+    """What a node announces as the backup of a seat. It outlasts epochs in which the seat keeps its node and its layers."""
+    wanted = placement.model_id, seat.node_id, seat.start, seat.end
+    reports = card.backups or ()
+    return next((r for r in reports if (r.model_id, r.seat.node_id, r.seat.start, r.seat.end) == wanted), None)
+
+
+def announced_backups(placement: Placement, seat: Seat, cards: Iterable[NodeCard]) -> dict[NodeId, BackupReport]:
+    """The nodes that say that they are the backup of a seat. There are two for a moment when one relieves the other."""
+    return {card.node_id: report for card in cards if (report := backup_report(card, placement, seat))}
+
+
+def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
+    """The ranges of layers whose files this node should copy: it is their backup, and lacks them.
+
+    The backup of a tensor group's first rank copies the whole layers. The other ranks get no copies of their own.
+    """
+    cards = tuple(nodes)
+    backups = ((seat, backup_node(placement, i, cards)) for i, seat in enumerate(placement.seats) if not seat.rank)
+    return tuple(
+        (seat.start, seat.end)
+        for seat, backup in backups
+        if backup and backup.node_id == own_id and not has_files(backup, placement, seat.start, seat.end)
+    )
+
+
+def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
+    """See `BackupReport.uses_blocks`. `own` is the seat's node."""
+    del placement, seat  # with either engine, blocks pass between a CPU and a GPU
+    return own.stores_cache and backup.stores_cache
+
+
+def _runs_whole(card: NodeCard, placement: Placement) -> bool:
+    """Whether both `placement` and an instance on this node have the same language model on a single seat."""
+    whole = {(each.model_id, each.model_digest) for each in card.placements if len(each.seats) == 1}
+    return (
+        len(placement.seats) == 1 and not placement.embedder and (placement.model_id, placement.model_digest) in whole
+    )
+
+
+def _flops(card: NodeCard) -> float:
+    speeds = (*card.speeds, *(each for device in card.devices for each in device.speeds))
+    return max((each.speed.flops_per_second for each in speeds), default=0.0)
+
+
+def _free_bytes(card: NodeCard, engine: str) -> int:
+    further = sum(card.free_bytes(each.pool) for each in card.pools) if engine == LLAMA_ENGINE else 0
+    return card.memory_free_bytes + further
+
+
+def _promised_bytes(placement: Placement, seat_index: int, card: NodeCard | None) -> int:
+    """The memory that the seat has on its own node, in all pools. 0 if that is not known."""
+    wanted = placement.placement_id, seat_index
+    reports = (each for each in (card.seats if card else ()) if (each.placement_id, each.seat_index) == wanted)
+    return max((each.promised_bytes + sum(size for _, size in each.pool_bytes) for each in reports), default=0)
+
+
+def _file_bytes(placement: Placement, seat: Seat, cards: Iterable[NodeCard]) -> int:
+    """An estimate of the size of the seat's files: its share of the layers."""
+    digest, model_bytes = placement.model_digest, 0
+    for card in cards:
+        whole = (each.file_bytes for each in card.models if each.digest == digest)
+        parts = (each.model_bytes for each in (*card.parts, *card.rank_parts) if each.digest == digest)
+        model_bytes = max((model_bytes, *whole, *parts))
+    return model_bytes * seat.layers // (placement.layer_count * seat.ranks)

@@ -1,0 +1,131 @@
+"""Restore or compute: how long it takes to bring a KV cache to a seat, by transferring its blocks or by prefill. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import fsum, inf
+
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.costs.cost import Seconds
+from meshinfer.planning.costs.measured import UNMEASURED_DISK, link_rates
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.search.placement_check import predict_placement
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.card import Count
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement, Seat
+
+STALL_SECONDS = 1.5
+"""A transfer has stalled if no block arrives for this long, plus `SLOWER_BLOCK` times the predicted time of one. Raising it
+prolongs a failover whose source hangs; lowering it gives up transfers on a link that stutters."""
+SLOWER_BLOCK = 3.0
+OPENING_SECONDS = 5.0
+"""So much of a wait does not count while the channel opens. A transfer process starts in 0.3 s, or in seconds on a busy machine,
+where a prefill is slower too."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheLag:
+    """The awaited blocks that a seat's node still lacks, and that other nodes have."""
+
+    missing_bytes: Count = 0
+    transfer_seconds: Seconds = 0.0
+    block_seconds: Seconds = 0.0
+    """The transfer of the largest one."""
+    prefill_seconds: Seconds | None = None
+    """Computing them instead. None if no session waits for them."""
+    is_settled: bool = False
+    """The node has stopped fetching for this seat, so new sessions need not ask again."""
+    is_opening: bool = False
+    """A channel for them is being opened, so none can have arrived on it yet."""
+
+    @property
+    def is_worth_waiting(self) -> bool:
+        return self.missing_bytes > 0 and (self.prefill_seconds is None or self.transfer_seconds < self.prefill_seconds)
+
+
+@dataclass(slots=True)
+class CacheWait:
+    """Decides how long to wait for one seat's blocks. Predictions can be wrong, so the real progress counts too."""
+
+    _deadline: float = inf
+    """The earliest time at which a prefill of the rest would have ended."""
+    _missing_bytes: int = 0
+    _progressed_at: float = 0.0
+    _opening_seconds: float = 0.0
+    _opening_at: float | None = None
+    """The time of the previous call, if a channel was opening then."""
+
+    def goes_on(self, lag: CacheLag, now: float) -> bool:
+        if self._opening_at is not None:
+            self._opening_seconds = min(self._opening_seconds + now - self._opening_at, OPENING_SECONDS)
+        self._opening_at = now if lag.is_opening else None
+        now -= self._opening_seconds
+        if lag.missing_bytes != self._missing_bytes:
+            self._missing_bytes, self._progressed_at = lag.missing_bytes, now
+        if lag.prefill_seconds is not None:
+            self._deadline = min(self._deadline, now + lag.prefill_seconds)
+        stalls_at = self._progressed_at + STALL_SECONDS + SLOWER_BLOCK * lag.block_seconds
+        return lag.is_worth_waiting and now < min(self._deadline, stalls_at)
+
+
+def transfer_seconds(topology: Topology, source: NodeId, target: NodeId, size_bytes: int) -> float:
+    """Time to copy blocks from one node's disk to another's. The slowest of the link and the two disks counts."""
+    disks = (topology.by_id[node].disk_bytes_per_second or UNMEASURED_DISK for node in (source, target))
+    return size_bytes / min(link_rates(topology, source, target).speed.bandwidth_bytes_per_second, *disks)
+
+
+def prefill_seconds(
+    placement: Placement,
+    topology: Topology,
+    card: ModelCard,
+    start: int,
+    end: int,
+    chunk_tokens: int = PREFILL_CHUNK_TOKENS,
+) -> float:
+    """Time to compute the positions `[start, end)` of one session. A stage that lacks them needs the stages before it, too."""
+
+    def until(tokens: int) -> float:
+        workload = Workload(tokens + 2, 1, prompt_tokens=tokens + 1)
+        return predict_placement(placement, topology, card, workload, chunk_tokens).ttft_seconds if tokens else 0.0
+
+    return max(0.0, until(end) - until(start))
+
+
+def link_load(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> float:
+    """The share of a prefill's time in which activations travel, if all hops share one medium. At 1, that limits it."""
+    workload = Workload(chunk_tokens + 2, 1, prompt_tokens=chunk_tokens + 1)
+    predicted = predict_placement(placement, topology, card, workload, chunk_tokens)
+    sending = fsum(hop.chunk_seconds for hop in predicted.hops)
+    return sending and sending / max(sending, *(stage.chunk_seconds for stage in predicted.stages))
+
+
+def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card: ModelCard, tokens: int) -> float:
+    """Time until `new` has a KV cache of `tokens` that `old` has: by transfer if that is possible and faster, else by prefill."""
+    if not tokens:
+        return 0.0
+    sized = with_kv_format(card, new.kv_format)
+
+    def seconds(source: Seat, target: Seat) -> float:
+        start, end = max(source.start, target.start), min(source.end, target.end)
+        if start >= end or (source.ranks == target.ranks and source.rank != target.rank):
+            return 0.0
+        if _format(old, source, topology) != _format(new, target, topology):
+            return inf
+        if source == target:
+            return 0.0  # its runner stays
+        nodes = topology.by_id[source.node_id], topology.by_id[target.node_id]
+        if not all(node.stores_cache for node in nodes):
+            return inf
+        size_bytes = sized.cache_bytes(start, end, tokens, 1, nodes[1].arithmetic) // target.ranks
+        return transfer_seconds(topology, source.node_id, target.node_id, size_bytes)
+
+    transfer = max(fsum(seconds(source, target) for source in old.seats) for target in new.seats)
+    return min(transfer, prefill_seconds(new, topology, card, 0, tokens))
+
+
+def _format(placement: Placement, seat: Seat, topology: Topology) -> tuple[object, ...]:
+    """What decides `caches.blocks.CacheKind`, as far as cards show it. The device does not."""
+    node, engine = topology.by_id[seat.node_id], placement.engine_of(seat)
+    return engine, node.kv_format_for(placement.kv_format), seat.ranks

@@ -1,0 +1,121 @@
+"""Nodes that would only slow a model down: how much, and what would make them faster. Pure.
+
+Such a node gets layers only if its memory is needed. It takes requests and stores files like any other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.capacity.llama_memory import ARITHMETIC, llama_devices
+from meshinfer.planning.costs.cost import StageSpeed, decode_time
+from meshinfer.planning.costs.measured import NodeRates, device_rates, has_device_speeds, has_speeds, node_rates
+from meshinfer.planning.costs.work import model_work
+from meshinfer.planning.devices.engines import BOTH, engines_of, engines_on
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.search.placement_check import predict_placement, unable_nodes
+from meshinfer.planning.shared_prefill import possible_helpers
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+
+MANY_TIMES = 3.0
+"""A factor of speed that is far beyond the error of predictions, and worth an installation or a download."""
+_CONTEXT_TOKENS = 384
+"""The mean context of a typical request's decode steps."""
+_CHUNK_TOKENS = 512
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRemark:
+    """Why a node has no layers of a placement, or why it runs its layers slowly, and what would help."""
+
+    node_id: NodeId
+    has_layers: bool
+    is_slow: bool
+    """Otherwise it cannot run the model, or is just not needed."""
+    explanation: str
+    needs_llama: bool = False
+    """Whether the installation of llama.cpp is all that the node needs to be many times faster."""
+
+
+def lacks_llama(node: NodeCard) -> bool:
+    """Whether MLX computes slowly on the node, for lack of the CPU kernels, and llama.cpp could be installed there."""
+    return node.arithmetic.converts_weights and node.reads_gguf and LLAMA_ENGINE not in node.extras
+
+
+def slow_nodes(topology: Topology, card: ModelCard, placement: Placement) -> dict[NodeId, float]:
+    """The nodes without layers that are known to need MANY_TIMES as long for a token as the placement, each with its factor."""
+    if not topology.by_id.keys() >= set(placement.node_ids):
+        return {}
+    workload = Workload(placement.context_tokens, placement.concurrency)
+    usual = predict_placement(placement, topology, card, workload, _CHUNK_TOKENS).tpot_seconds
+    others = (node for node in topology.nodes if node.node_id not in placement.node_ids)
+    factors = {node.node_id: _token_seconds(node, card) / usual for node in others if usual}
+    return {node_id: factor for node_id, factor in factors.items() if factor >= MANY_TIMES}
+
+
+def _token_seconds(node: NodeCard, card: ModelCard) -> float:
+    """A decode step of the whole model on the node's fastest device, whatever its memory. 0 if that is not known."""
+
+    def seconds(rates: NodeRates, arithmetic: Arithmetic) -> float:
+        stage = StageSpeed(0, card.layer_count, (rates.layers,), heads=(rates.head,))
+        return decode_time(model_work(card, arithmetic), stage, 1, _CONTEXT_TOKENS).seconds
+
+    engines, times = engines_on(node, card), list[float]()
+    if DEFAULT_ENGINE in engines:
+        is_known = has_speeds(node) or node.arithmetic.converts_weights
+        times.append(seconds(node_rates(node, card), node.arithmetic) if is_known else 0.0)
+    for device in llama_devices(node) if LLAMA_ENGINE in engines else ():
+        is_known = has_device_speeds(node, device)
+        times.append(seconds(device_rates(node, device.device_id, card), ARITHMETIC) if is_known else 0.0)
+    return min(times, default=0.0)
+
+
+def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name: str = "") -> list[NodeRemark]:
+    """A remark for each node that has no layers of the placement, or that runs its layers far slower than it could.
+
+    `gguf_name` names the model's GGUF form, if one is known.
+    """
+    if placement.embedder:
+        return []
+    slow, found = slow_nodes(topology, card, placement), list[NodeRemark]()
+    helpers = {each.node_id for each in possible_helpers(placement, topology)}
+    on_mlx = {seat.node_id for seat in placement.seats if placement.engine_of(seat) == DEFAULT_ENGINE}
+    for node in topology.nodes:
+        remedy = _remedy(node, card, gguf_name)
+        needs_llama = lacks_llama(node) and LLAMA_ENGINE in engines_of(card)
+        if node.node_id in placement.node_ids:
+            if remedy and node.node_id in on_mlx:
+                why = f"{node.name} computes its layers slowly.{remedy}"
+                found.append(NodeRemark(node.node_id, True, True, why, needs_llama))
+        elif not (node.takes_nothing or any(each.model_id == card.model_id for each in node.placements)):
+            if unable := unable_nodes(topology, card, engines_of(card) or BOTH, [node]):
+                why = f"{node.name} has no layers. {unable[0].explanation}"
+            elif factor := slow.get(node.node_id):
+                pace = f"{factor:.0f} times" if has_speeds(node) else "many times"
+                why = f"{node.name} has no layers: it would compute them {pace} slower. {_STILL_USEFUL}{remedy}"
+            else:
+                why = f"{node.name} has no layers: the model does not need it. {_STILL_USEFUL}"
+                why += " It may help with long prompts and parallel requests." * (node.node_id in helpers)
+            found.append(NodeRemark(node.node_id, False, node.node_id in slow, why, needs_llama))
+    return found
+
+
+_STILL_USEFUL = "It still takes requests and stores files."
+
+
+def _remedy(node: NodeCard, card: ModelCard, gguf_name: str) -> str:
+    """Sentences for a node whose MLX has no CPU kernels, each after a space. Empty if llama.cpp would not help."""
+    if not (node.arithmetic.converts_weights and node.reads_gguf):
+        return ""
+    install = " Run `meshinfer engine install` there." if lacks_llama(node) else ""
+    if not install and LLAMA_ENGINE not in node.engines:
+        install = " Restart meshinfer there with --engine auto."
+    if LLAMA_ENGINE in engines_of(card):
+        return install and f" llama.cpp would be many times faster than MLX on its CPU.{install}"
+    form = f"the GGUF form (`meshinfer run {gguf_name}`)" if gguf_name else "a GGUF file of the model"
+    return f" With {form}, llama.cpp would be many times faster than MLX on its CPU.{install}"

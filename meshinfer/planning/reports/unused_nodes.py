@@ -1,0 +1,176 @@
+"""Why nodes are not in a plan: they are too small alone, would slow it down, lack disk space, or the whole mesh is too small."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import format_bytes
+from meshinfer.planning.capacity.pool_sizes import context_that_fits
+from meshinfer.planning.files.downloads import Fetch, fetches
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Declined, Plan, Preview, Refusal, SeatMemory
+from meshinfer.planning.problem import Problem, memory_in_turn
+from meshinfer.planning.reports import plan_texts, preview_texts
+from meshinfer.planning.reports.preview_texts import name, refusal
+from meshinfer.planning.search.balanced_cuts import balanced_cuts
+from meshinfer.planning.search.exact_cuts import with_exact_cuts
+from meshinfer.planning.search.fastest_cuts import cuts_near
+from meshinfer.planning.search.placement_check import predict_placement
+from meshinfer.planning.search.placement_search import Pipeline
+from meshinfer.planning.search.stage_hosts import StageHost
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, Placement
+
+MAX_REFUSALS_PER_NODE = 16
+"""Number of nodes, largest first, for which the preview says why they cannot hold the model alone."""
+MAX_DECLINED = 8
+"""Number of unused nodes, fastest first, for which the preview says how they would slow down the plan."""
+PLACES_TRIED = 2
+"""Number of positions in the pipeline, those with the least link time first, at which an unused node is tried."""
+
+
+def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
+    """Unused nodes that would slow down the chosen plan, each tried at its best position in the pipeline."""
+    if chosen.placement.channel != DIRECT:  # `problem` has direct channels, and other nodes may offer no others
+        return ()
+    used = set(chosen.placement.node_ids)
+    index_of = problem.index_of
+    order = [problem.host(index_of[node_id]) for node_id in chosen.placement.node_ids if node_id in index_of]
+    if len(order) != len(chosen.placement.seats) or chosen.placement.strategy != "pipeline":
+        return ()
+    idle = [index for index, node in enumerate(problem.nodes) if node.node_id not in used]
+    idle.sort(key=lambda index: (problem.host(index).run[-1], index))
+    out: list[Declined] = []
+    assert chosen.prediction is not None
+    # With one more node, the bottleneck can only fall. If the node does not help, it stays about the same.
+    position = {bound: place for place, bound in enumerate(problem.bounds)}
+    if any(seat.start not in position for seat in chosen.placement.seats):  # it is running, with another engine
+        return ()
+    ends = [(position[seat.start], position[seat.end]) for seat in chosen.placement.seats]
+    level = float(max(host.chunk_cost(*each) for host, each in zip(order, ends, strict=True)))
+    weight = problem.terms.bottleneck_weight
+    for index in idle[:MAX_DECLINED]:
+        best: Pipeline | None = None
+        orders = [(*order[:place], problem.host(index), *order[place:]) for place in range(len(order) + 1)]
+        ranked = sorted((_hops(problem, stages), place) for place, stages in enumerate(orders))
+        for hops, place in ranked[:PLACES_TRIED]:
+            slowest = max(problem.transfer(*pair) for pair in pairwise(orders[place])) if weight else 0
+            cuts = cuts_near(orders[place], hops, slowest, weight, level)
+            if cuts is not None and (best is None or cuts.cost < best.cuts.cost):
+                best = Pipeline(orders[place], cuts)
+        for each in with_exact_cuts(problem, [best] if best else [], reordered=0):
+            placement = problem.placement(each.stages, each.cuts.positions)
+            with_it = predict_placement(
+                placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens
+            )
+            out.append(plan_texts.declined(problem.topology, problem.nodes[index], chosen.prediction, with_it))
+    return tuple(out)
+
+
+def too_small_alone(problem: Problem, node: NodeCard) -> Refusal:
+    memory = _memory_of(problem, [node], (0, len(problem.bounds) - 1))
+    return preview_texts.too_small(problem.topology, problem.card, node, memory)
+
+
+def mesh_too_small(problem: Problem) -> Refusal:
+    """Refusal with what each node lacks, if the model is split over all nodes that can hold at least one block."""
+    nodes = _by_free_memory(problem, problem.nodes)
+    chosen = [node for node in nodes if problem.host(problem.index_of[node.node_id]).most_blocks] or nodes[:1]
+    chosen = chosen[: min(len(problem.bounds) - 1, MAX_REFUSALS_PER_NODE)]
+    capacities = [problem.capacity(problem.index_of[node.node_id]) for node in chosen]
+    cuts = balanced_cuts(capacities, problem.bounds, must_fit=False)
+    assert cuts is not None, "there are at most as many nodes as blocks"
+    memory = _memory_of(problem, chosen, cuts)
+    fitting = fitting_context(problem)
+    free = [_free_bytes(problem, node) for node in nodes]
+    text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting, free)
+    refused = preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
+    summary = preview_texts.mesh_too_small_summary(problem.card, memory, sum(free))
+    refused = preview_texts.with_summary(refused, summary, preview_texts.more_memory(problem.workload, fitting))
+    return replace(refused, fitting_context_tokens=fitting)
+
+
+def fitting_context(problem: Problem) -> int:
+    # With a shorter context, nodes that cannot hold any block now may hold some. So all nodes count.
+    nodes = _by_free_memory(problem, problem.nodes)[:MAX_REFUSALS_PER_NODE]
+    return context_that_fits(
+        problem.card, problem.workload, nodes, problem.prefill_chunk_tokens, problem.kv_format, problem.constraints
+    )
+
+
+def too_small_nodes(problem: Problem) -> list[NodeCard]:
+    """Nodes that cannot hold the whole model, most free memory first."""
+    layers = problem.card.layer_count
+    small = [node for index, node in enumerate(problem.nodes) if not problem.capacity(index).fits(0, layers)]
+    return _by_free_memory(problem, small)
+
+
+def _hops(problem: Problem, stages: Sequence[StageHost]) -> int:
+    """J of all hops, including the return to the first stage."""
+    return sum(problem.hop(*pair) for pair in pairwise(stages)) + problem.back(stages[-1], stages[0])
+
+
+def _memory_of(problem: Problem, nodes: Sequence[NodeCard], cuts: Sequence[int]) -> tuple[SeatMemory, ...]:
+    """Memory that each of `nodes` needs if the model is cut over them in this way."""
+    placement = problem.placement([problem.host(problem.index_of[node.node_id]) for node in nodes], cuts)
+    return memory_in_turn(problem.card, placement, nodes, problem.prefill_chunk_tokens)
+
+
+def _free_bytes(problem: Problem, node: NodeCard) -> int:
+    """In all pools that the problem's engines can use."""
+    return problem.capacity(problem.index_of[node.node_id]).free_bytes
+
+
+def _by_free_memory(problem: Problem, nodes: Sequence[NodeCard]) -> list[NodeCard]:
+    """Sorted by free memory, largest first, then by id."""
+    return sorted(nodes, key=lambda node: (-_free_bytes(problem, node), node.node_id))
+
+
+# --- disk space -----------------------------------------------------------------------------------
+
+
+def plan_within_disks(
+    plan: Callable[[Topology], Preview], topology: Topology, card: ModelCard, stored: Topology
+) -> Preview:
+    """What `plan` finds without nodes that lack disk space. If it then finds nothing, they stay, and are refused as well.
+
+    Args:
+        plan: plans the model on those nodes of a topology that are in its argument.
+        topology: the nodes.
+        card: the model.
+        stored: the same nodes, with the files that they have. In `topology` they may seem to have others.
+    """
+    preview, left = plan(topology), topology
+    refusals: list[Refusal] = []
+    while preview.plans and (lacking := _lacking(card, preview.plans[0].placement, stored)):
+        refusals += [_refusal(topology, card, fetch) for fetch in lacking.values()]
+        left = left.without(lacking)
+        without = plan(left)
+        if not without.plans:
+            break
+        preview = without
+    return replace(preview, refusals=(*refusals, *preview.refusals)[:64]) if refusals else preview
+
+
+def _lacking(card: ModelCard, placement: Placement, topology: Topology) -> dict[NodeId, Fetch]:
+    """What nodes would have to fetch, if their disk has no space for it."""
+    found: dict[NodeId, Fetch] = {}
+    for fetch in fetches(card, placement, topology):
+        free_bytes = topology.by_id[fetch.node_id].disk_free_bytes
+        if free_bytes is not None and free_bytes < fetch.file_bytes:
+            found[fetch.node_id] = fetch
+    return found
+
+
+def _refusal(topology: Topology, card: ModelCard, fetch: Fetch) -> Refusal:
+    free_bytes = topology.by_id[fetch.node_id].disk_free_bytes or 0
+    return refusal(
+        "disk",
+        f"{name(topology, fetch.node_id)}: its layers of {card.model_id} take {format_bytes(fetch.file_bytes)} on its disk, "
+        f"which has {format_bytes(free_bytes)} free.",
+        (fetch.node_id,),
+    )

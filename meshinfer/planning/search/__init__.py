@@ -1,0 +1,1 @@
+"""Searches nodes, their order and the cuts between stages. Read `objective` first, then `placement_search`."""

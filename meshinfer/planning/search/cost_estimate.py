@@ -1,0 +1,154 @@
+"""Estimates the minimum J of a set of hosts, without computing cuts.
+
+The searches use it to decide which orders are worth cutting. It assumes that blocks are divisible, that all but the
+last are equal, and that any stage can hold any of them. Then the fastest hosts take as many blocks as possible,
+limited by their memory and by the *level*: the time that no stage may exceed for a prefill chunk. J includes the level
+once per further chunk. A lower level moves blocks to slower hosts. J is convex in the level, so bisection finds the
+best one.
+
+Of the order of hosts only the last one matters, because a prefill chunk takes almost no time in the last layer. The
+caller adds the hops. Estimates are floats, in picoseconds: they only rank candidates, and are not part of a plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from meshinfer.planning.search.rows import IMPOSSIBLE
+from meshinfer.planning.search.stage_hosts import StageHost
+
+HALVINGS = 7
+"""Bisection steps, which find the level to 1/100 of its range. With 5, pipelines of 32 nodes were up to 3 % slower."""
+
+_Stage = tuple[float, float, float, float]
+"""See `CostEstimator._stages`."""
+
+
+@dataclass(frozen=True, slots=True)
+class CostEstimate:
+    """The estimate for a set of hosts at its best level."""
+
+    cost: float
+    """J of the stages and the bottleneck. IMPOSSIBLE if they do not fit."""
+    level: float
+    """Time of the slowest prefill chunk. 0 if it does not count."""
+
+
+class CostEstimator:
+    """Estimates for sets of `hosts`, identified by index. Results are cached.
+
+    Args:
+        hosts: hosts of one problem.
+        further_chunks: k, how often the bottleneck counts.
+    """
+
+    def __init__(self, hosts: Sequence[StageHost], further_chunks: int) -> None:
+        self._k = further_chunks
+        self._last = last = len(hosts[0].run) - 1 if hosts else 0
+        self.max_blocks = [host.most_blocks for host in hosts]
+        """Maximum number of blocks that each host fits."""
+        all_but_last = max(1, last - 1)
+        self.rates = [host.run[all_but_last] // all_but_last for host in hosts]
+        """J of an average block per host, without the last block."""
+        self.paces = [max(1, host.chunk[all_but_last] // all_but_last) for host in hosts]
+        """Time of a prefill chunk in an average block per host."""
+        # Difference between the last block and an average one: usually negative.
+        self._last_more = [host.run[-1] - host.run[-2] - rate for host, rate in zip(hosts, self.rates, strict=True)]
+        self._last_chunk_more = [
+            host.chunk[-1] - host.chunk[-2] - pace for host, pace in zip(hosts, self.paces, strict=True)
+        ]
+        self.by_rate = sorted(range(len(hosts)), key=lambda index: (self.rates[index], index))
+        self._places = {index: place for place, index in enumerate(self.by_rate)}
+        self._once = [host.once for host in hosts]
+        self._chunk_once = [host.chunk_once for host in hosts]
+        self._stages = list(zip(self.rates, self.paces, self._chunk_once, self.max_blocks, strict=True))
+        """(rate, pace, time of a chunk without blocks, maximum number of blocks) per host."""
+        self._bounds: dict[tuple[int, int], float] = {}
+        self._best: dict[tuple[int, int], CostEstimate] = {}
+
+    def bound(self, mask: int, order: Sequence[int]) -> float:
+        """Lower bound on `best`, faster to compute. `order` has the hosts of the bit set `mask`."""
+        key = mask, order[-1]
+        if key not in self._bounds:
+            cost, _, _ = self._at(self._fastest_first(order), self._fixed(order), IMPOSSIBLE)
+            self._bounds[key] = cost + self._k * self._least_level(order) if self._k else cost
+        return self._bounds[key]
+
+    def best(self, mask: int, order: Sequence[int]) -> CostEstimate:
+        """The estimate for `order`, which has the hosts of the bit set `mask`."""
+        key = mask, order[-1]
+        if key not in self._best:
+            self._best[key] = self._find(order)
+        return self._best[key]
+
+    def at(self, order: Sequence[int], level: float) -> float:
+        """J if the bottleneck is `level`."""
+        cost, _, _ = self._at(self._fastest_first(order), self._fixed(order), level)
+        return cost + self._k * level
+
+    def _fastest_first(self, order: Sequence[int]) -> list[_Stage]:
+        """The stages by J per block. That of the last host also has the last block."""
+        final = order[-1]
+        rate, pace, once, blocks = self._stages[final]
+        last = rate, pace, once + self._last_chunk_more[final], blocks
+        hosts = sorted(order, key=self._places.__getitem__)
+        return [last if index == final else self._stages[index] for index in hosts]
+
+    def _fixed(self, order: Sequence[int]) -> float:
+        """J that does not depend on the cuts."""
+        return float(self._last_more[order[-1]] + sum([self._once[index] for index in order]))
+
+    def _least_level(self, order: Sequence[int]) -> float:
+        """Lower bound on the level: all stages take equally long, regardless of memory."""
+        paces, once = self.paces, self._chunk_once
+        weight = sum(1 / paces[index] for index in order)
+        work = self._last + self._last_chunk_more[order[-1]] / paces[order[-1]]
+        return (work + sum(once[index] / paces[index] for index in order)) / weight
+
+    def _find(self, order: Sequence[int]) -> CostEstimate:
+        stages, fixed = self._fastest_first(order), self._fixed(order)
+        high_cost, _, high = self._at(stages, fixed, IMPOSSIBLE)
+        if not self._k or high_cost >= IMPOSSIBLE:
+            return CostEstimate(high_cost, 0.0)
+        low = self._least_level(order)
+        best = CostEstimate(high_cost + self._k * high, high)
+        for _ in range(HALVINGS):
+            level = (low + high) / 2
+            cost, slope, _ = self._at(stages, fixed, level)
+            if cost < IMPOSSIBLE and cost + self._k * level < best.cost:
+                best = CostEstimate(cost + self._k * level, level)
+            if cost < IMPOSSIBLE and slope < self._k:
+                high = level
+            else:
+                low = level
+        return best
+
+    def _at(self, fastest_first: Sequence[_Stage], fixed: float, level: float) -> tuple[float, float, float]:
+        """(J of the stages, its decrease per unit of level, slowest chunk) at `level`. J is IMPOSSIBLE if none fit.
+
+        The planner spends most of its time here, so the loop calls no functions.
+        """
+        left, total, slowest = float(self._last), fixed, 0.0
+        # Sums over the hosts that `level` limits: 1 / pace, and rate / pace.
+        weight = weighted = 0.0
+        for rate, pace, once, most_blocks in fastest_first:
+            blocks = (level - once) / pace
+            if blocks < 1.0:  # noqa: PLR1730 (max takes three times as long)
+                blocks = 1.0
+            if blocks < most_blocks:
+                weight += 1 / pace
+                weighted += rate / pace
+            else:
+                blocks = most_blocks
+            is_last = blocks >= left
+            if is_last:
+                blocks = left
+            total += blocks * rate
+            chunk = once + blocks * pace
+            if chunk > slowest:  # noqa: PLR1730
+                slowest = chunk
+            if is_last:
+                return total, rate * weight - weighted, slowest
+            left -= blocks
+        return float(IMPOSSIBLE), 0.0, slowest

@@ -1,0 +1,199 @@
+"""Finds the cuts with the minimum J for hosts in a given order, and among equal ones those with the most free memory.
+
+J is a sum over stages and hops plus k times the *bottleneck*, the slowest stage or transfer of a prefill chunk
+(`objective`). Dynamic programming (`rows`) minimises the sum under a cap on the bottleneck. So `quickest_cuts` tries one
+cap after another, from loose to tight, first in coarse steps and then in fine ones around the best. The sum rises as
+the cap falls, so it stops when even the smallest possible bottleneck could not compensate for the sum. `cuts_near`
+tries only a few caps near an estimate, for searches that compare many orders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from itertools import pairwise
+
+from meshinfer.planning.capacity.memory import FULL
+from meshinfer.planning.search.rows import IMPOSSIBLE, Row, alone, first_row, grow, joined, last_row, least_ends
+from meshinfer.planning.search.stage_hosts import StageHost
+
+COARSE, FINE = 16, 100
+"""Each cap is lower than the last bottleneck by 1/16 or 1/100 of it, and at least low enough to exclude it."""
+NEAR_STEPS = 3
+"""Maximum number of lower caps that `cuts_near` tries while J falls."""
+FEW_BLOCKS = 32
+"""Number of blocks up to which every possible bottleneck is tried. With few blocks, J has many local minima."""
+SHARE_STEPS = 64
+"""Resolution at which `with_headroom` compares the used share of free memory."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cuts:
+    """Positions of the cuts, and their cost."""
+
+    cost: int
+    """J."""
+    positions: tuple[int, ...]
+    """Indices into the boundaries, including the first and the last."""
+    bottleneck: int
+    """Slowest stage or transfer of a prefill chunk."""
+
+
+def quickest_cuts(
+    hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, rival: int = IMPOSSIBLE
+) -> Cuts | None:
+    """The cuts with the minimum J. None if none fit.
+
+    Args:
+        hosts: in pipeline order.
+        hops: J of all hops, including the return to the first stage.
+        slowest_transfer: longest transmission time of a prefill chunk between them.
+        further_chunks: k, how often the bottleneck counts.
+        rival: J of a known solution. Caps that cannot lead to a lower J are skipped.
+    """
+    under = partial(_under, hosts, hops, slowest_transfer, further_chunks)
+    uncapped = under(IMPOSSIBLE)
+    if uncapped is None or not further_chunks or uncapped.bottleneck <= slowest_transfer:
+        return uncapped
+    least = max(slowest_transfer, _least_bottleneck(hosts))
+    best = uncapped
+    least_sum = uncapped.cost - further_chunks * uncapped.bottleneck
+    # With a bottleneck above this, J exceeds the best even with the least sum.
+    loose = min(uncapped.bottleneck, (min(best.cost, rival) - least_sum) // further_chunks)
+    few = len(hosts[0].run) - 1 <= FEW_BLOCKS
+    for part in (IMPOSSIBLE,) if few else (COARSE, FINE):
+        cap = loose
+        # The fine steps cover one coarse step above the best and one below it.
+        tight = best.bottleneck - best.bottleneck // COARSE if part == FINE else least
+        while cap >= tight:
+            found = under(cap)
+            if found is None:
+                break
+            best = min(best, found, key=lambda cuts: (cuts.cost, cuts.positions))
+            if found.cost - further_chunks * (found.bottleneck - least) >= best.cost:
+                break
+            cap = found.bottleneck - 1 - found.bottleneck // part
+        loose = min(loose, best.bottleneck + best.bottleneck // COARSE, (best.cost - least_sum) // further_chunks)
+    return best
+
+
+def cuts_near(
+    hosts: Sequence[StageHost],
+    hops: int,
+    slowest_transfer: int,
+    further_chunks: int,
+    level: float,
+    enough: float = 0.0,
+) -> Cuts | None:
+    """Nearly the best cuts, found with a few caps near `level`, an estimate of the best bottleneck. None if none fit.
+
+    Stops at cuts whose J is at most `enough`.
+    """
+    under = partial(_under, hosts, hops, slowest_transfer, further_chunks)
+    if not further_chunks:
+        return under(IMPOSSIBLE)
+    last = len(hosts[0].run) - 1
+    # The estimate divides blocks. Whole blocks exceed it by about half a block in some stage.
+    block = max(host.chunk[-1] for host in hosts) // (2 * last)
+    cap = max(slowest_transfer, int(level) + block)
+    best = under(cap) or under(cap + cap // COARSE + block) or under(IMPOSSIBLE)
+    for _ in range(NEAR_STEPS):
+        if best is None or best.bottleneck <= slowest_transfer or best.cost <= enough:
+            break
+        lower = under(best.bottleneck - 1)
+        if lower is None or lower.cost >= best.cost:
+            break
+        best = lower
+    return best
+
+
+def _least_bottleneck(hosts: Sequence[StageHost]) -> int:
+    """Lower bound on the bottleneck: the time if blocks were divisible and all stages took equally long."""
+    wholes = [host.chunk[-1] for host in hosts]
+    return int(1 / sum(1 / max(1, whole) for whole in wholes))
+
+
+def _under(hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, cap: int) -> Cuts | None:
+    """The cuts with the least sum in which no stage takes longer than `cap` for a prefill chunk."""
+    found = _least_sum(hosts, cap)
+    if found is None:
+        return None
+    total, positions = found
+    chunks = (host.chunk_cost(*blocks) for host, blocks in zip(hosts, pairwise(positions), strict=True))
+    bottleneck = max(slowest_transfer, *chunks)
+    return Cuts(total + hops + further_chunks * bottleneck, positions, bottleneck)
+
+
+def with_headroom(
+    hosts: Sequence[StageHost], cuts: Cuts, share: Callable[[int, int, int], int], further_chunks: int
+) -> Cuts:
+    """Of all cuts with the same J as `cuts`, those that use the smallest share of free memory on the fullest node.
+
+    Args:
+        hosts: in pipeline order.
+        cuts: cuts with the minimum J.
+        share: share of its node's free memory that a stage (index in the order, start, end) needs, in units of 1/FULL.
+        further_chunks: as for `quickest_cuts`.
+    """
+    # If the bottleneck counts, it must not rise either.
+    stages = [host.capped(cuts.bottleneck) for host in hosts] if further_chunks else list(hosts)
+    base = _least_sum(stages)
+    assert base is not None, "`cuts` satisfies the cap"
+    share = cache(share)
+    positions = cuts.positions
+    fullest = max(share(place, a, b) for place, (a, b) in enumerate(pairwise(positions)))
+    low, high = 0, -(-fullest * SHARE_STEPS // FULL)
+    middle = high - 1  # Usually no better cuts exist, which one step proves.
+    while high - low > 1:
+        limit = middle * FULL // SHARE_STEPS
+        found = _least_sum([_within(host, place, share, limit) for place, host in enumerate(stages)])
+        if found is not None and found[0] == base[0]:
+            positions, high = found[1], middle
+        else:
+            low = middle
+        middle = (low + high) // 2
+    return replace(cuts, positions=positions)
+
+
+def _least_sum(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> tuple[int, tuple[int, ...]] | None:
+    """(least sum over the stages, its positions) with no prefill chunk above `cap`. None if no cuts fit."""
+    last = len(hosts[0].run) - 1
+    if len(hosts) == 1:
+        cost = alone(hosts[0], cap)
+        return (cost, (0, last)) if cost < IMPOSSIBLE else None
+    ends = least_ends(hosts, cap)
+    first = first_row(hosts[0], cap)
+    rows: list[Row] = [[IMPOSSIBLE] * ends[0] + first[ends[0] :]]
+    for host, end in zip(hosts[1:-1], ends[1:], strict=True):
+        rows.append(grow(rows[-1], host, cap, end))
+    rest = last_row(hosts[-1], cap)
+    total = joined(rows[-1], rest)
+    if total >= IMPOSSIBLE:
+        return None
+    # Among equal cuts, take the latest.
+    position = max(at for at in range(last + 1) if rows[-1][at] + rest[at] == total)
+    positions = [last, position]
+    for stage in range(len(hosts) - 2, 0, -1):
+        host, row = hosts[stage], rows[stage - 1]
+        wanted = rows[stage][position] - host.once - host.run[position]
+        run, soonest = host.run, host.soonest
+        # Take the latest start with this sum that `soonest` allows. `latest` and the cap allow every start from the one
+        # that made the row on.
+        position = next(
+            at for at in range(position - 1, -1, -1) if row[at] - run[at] == wanted and soonest[at] <= position
+        )
+        positions.append(position)
+    return total, (*reversed([*positions, 0]),)
+
+
+def _within(host: StageHost, place: int, share: Callable[[int, int, int], int], limit: int) -> StageHost:
+    """The same host, limited to stages that need at most `limit` of the free memory."""
+    latest: list[int] = []
+    end = 0
+    for start, furthest_end in enumerate(host.latest):
+        end = max(end, start)
+        while end < furthest_end and share(place, start, end + 1) <= limit:
+            end += 1
+        latest.append(min(end, furthest_end))
+    return replace(host, latest=tuple(latest))

@@ -1,0 +1,72 @@
+"""Tensor groups worth considering: sets of nodes that could run one stage together, one rank each.
+
+The ranks wait for each other twice per layer, so a group needs fast links: two equal ranks are slower than one of them alone
+unless the one-way latency is below T / (4 L) (`cost.all_reduces_seconds`).
+
+In a small mesh every set of nodes of a supported size is a candidate. In a larger one, each node forms a group with the
+nodes to which it has the fastest links, and the group is kept if it is faster than the slowest of its nodes alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import combinations
+
+from meshinfer.planning.costs.all_reduce import can_add_up, machine_of
+from meshinfer.planning.problem import Problem
+from meshinfer.planning.search.stage_hosts import StageHost
+from meshinfer.topology.card import NodeCard
+
+EVERY_GROUP_NODES = 6
+"""Nodes up to which every group is a candidate."""
+MOST_GROUPS = 16
+"""Maximum number of candidates in a larger mesh."""
+MOST_NODES = 24
+"""Nodes that are considered in a larger mesh, the fastest first."""
+
+
+def groups(problem: Problem) -> list[StageHost]:
+    """The candidates, in an order that is the same on every node."""
+    able = [index for index, node in enumerate(problem.nodes) if can_add_up(node, problem.channel)]
+    degrees = [degree for degree in problem.card.tensor_degrees if degree <= len(able)]
+    if len(able) <= EVERY_GROUP_NODES:
+        sets = [members for degree in degrees for members in combinations(able, degree)]
+        return [problem.group(members) for members in sets if _can_form_group(problem, members)]
+    last = len(problem.bounds) - 1
+    fastest = sorted(able, key=lambda index: (problem.host(index).run[last], index))[:MOST_NODES]
+    found: dict[tuple[int, ...], StageHost] = {}
+    for seed in fastest:
+        nearest = sorted(
+            (other for other in fastest if other != seed), key=lambda other: (_round_trip(problem, seed, other), other)
+        )
+        for degree in degrees:
+            members = tuple(sorted((seed, *nearest[: degree - 1])))
+            if len(members) == degree and members not in found and _can_form_group(problem, members):
+                found[members] = problem.group(members)
+    useful = [
+        host for host in found.values() if host.run[last] < max(problem.host(index).run[last] for index in host.nodes)
+    ]
+    # If no group is useful, the fastest one is kept, so that a preview can show its numbers.
+    chosen = useful or sorted(found.values(), key=lambda host: (host.run[last], host.nodes))[:1]
+    return sorted(chosen, key=lambda host: (host.run[last], host.nodes))[:MOST_GROUPS]
+
+
+def _can_form_group(problem: Problem, members: Sequence[int]) -> bool:
+    """Whether these nodes can all-reduce together, and are different machines.
+
+    Agents on one machine share its processor, so a group of them would gain nothing. They are allowed if a user asks for
+    this strategy.
+    """
+    nodes = [problem.nodes[index] for index in members]
+    machines = {machine_of(node) for node in nodes}
+    return same_floats(nodes) and (len(machines) == len(nodes) or problem.strategy in {"tensor", "hybrid"})
+
+
+def same_floats(nodes: Sequence[NodeCard]) -> bool:
+    """Whether the activations of these nodes have the same type: an all-reduce cannot mix them."""
+    return len({node.is_cpu for node in nodes}) == 1
+
+
+def _round_trip(problem: Problem, one: int, other: int) -> float:
+    there, back = problem.link(one, other).speed, problem.link(other, one).speed
+    return there.latency_seconds + there.message_seconds + back.latency_seconds + back.message_seconds

@@ -1,0 +1,358 @@
+"""StageHosts: nodes and tensor groups that could run a stage, with the cost of each range of blocks and whether it
+fits.
+
+The searches look this up thousands of times per plan, so it is stored as prefix sums of integers. All machines with the
+same measured speed share one table. Blocks and positions are those of `cut_points`, J is that of `objective`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, permutations
+from operator import sub
+
+from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds
+from meshinfer.planning.companions.vision import image_seconds, images_per_objective
+from meshinfer.planning.costs.cost import (
+    ModelWork,
+    StageSpeed,
+    all_reduce_seconds,
+    embedding_seconds,
+    head_seconds,
+    hop_seconds,
+    layer_decode_seconds,
+    layer_prefill_seconds,
+    step_to_ranks_seconds,
+    sum_seconds_of,
+    with_experts_seconds,
+)
+from meshinfer.planning.costs.measured import NodeRates
+from meshinfer.planning.costs.work import model_work
+from meshinfer.planning.files.stored_layers import missing_ranges
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.search.cut_points import furthest
+from meshinfer.planning.search.objective import ObjectiveTerms, picoseconds
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.kv_format import KvFormat, largest_format
+from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.speed import LinkSpeed, NodeSpeed
+
+REQUESTS_PER_MOVE = 100
+"""Number of requests over which the time to fetch a model's files is spread, about an evening of chat. A higher value
+favours fast nodes over nodes that have the files already."""
+
+
+@dataclass(frozen=True, eq=False)
+class StageHost:
+    """A node or tensor group that could run a stage. Compared by identity."""
+
+    nodes: tuple[int, ...]
+    """Indices of its nodes, for a group in the order of the ranks."""
+    members: int
+    """The same nodes as a bit set."""
+    run: tuple[int, ...]
+    """Prefix sums: J of the blocks before each position."""
+    chunk: tuple[int, ...]
+    """Prefix sums: time of a prefill chunk in the blocks before each position; with several micro-batches in flight, of all
+    chunks and steps (`ObjectiveTerms.at_bottleneck`). The same applies to `chunk_once` and `first_chunk_once`."""
+    once: int
+    """J of a stage's overhead."""
+    first_once: int
+    """Additional J of the first stage, for the embedding and the vision encoder."""
+    last_once: int
+    """Additional J of the last stage, for LM head and sampling."""
+    chunk_once: int
+    """A stage's overhead in a prefill chunk."""
+    first_chunk_once: int
+    """Additional time of the first stage in a prefill chunk, for the embedding."""
+    latest: tuple[int, ...]
+    """For each position, the furthest end of a stage that starts there; the position itself if none fits. Ascending."""
+    soonest: tuple[int, ...]
+    """For each position, the nearest allowed end of a stage that starts there. Ascending."""
+    engine: str = DEFAULT_ENGINE
+    """The engine whose times these are."""
+
+    @property
+    def most_blocks(self) -> int:
+        """Maximum number of blocks that it holds. 0 if none fits."""
+        return max(map(sub, self.latest, range(len(self.latest))))
+
+    def allows(self, start: int, end: int) -> bool:
+        return self.soonest[start] <= end <= self.latest[start]
+
+    def cost(self, start: int, end: int) -> int:
+        """J of a stage with blocks `[start, end)`."""
+        total = self.run[end] - self.run[start] + self.once
+        if start == 0:
+            total += self.first_once
+        if end == len(self.run) - 1:
+            total += self.last_once
+        return total
+
+    def chunk_cost(self, start: int, end: int) -> int:
+        """Time of a prefill chunk in a stage with blocks `[start, end)`."""
+        return self.chunk[end] - self.chunk[start] + self.chunk_once + (self.first_chunk_once if start == 0 else 0)
+
+    def capped(self, cap: int) -> StageHost:
+        """The same host, limited to stages whose prefill chunk takes at most `cap`."""
+        chunk, budget = self.chunk, cap - self.chunk_once
+        latest = [
+            min(furthest_end, max(start, bisect_right(chunk, budget + chunk[start]) - 1))
+            for start, furthest_end in enumerate(self.latest)
+        ]
+        latest[0] = min(latest[0], max(0, bisect_right(chunk, budget - self.first_chunk_once) - 1))
+        return replace(self, latest=tuple(latest))
+
+
+@dataclass(frozen=True, slots=True)
+class NodeTraits:
+    """The properties of a node that determine its `StageHost`."""
+
+    index: int
+    rates: NodeRates
+    arithmetic: bool | Arithmetic
+    overhead_bytes: int
+    free_bytes: int
+    fetch_bytes_per_second: float = 0.0
+    """Rate at which it would fetch the model's files from another node. 0: it has them."""
+    layers: int = 0
+    """Number of layers that the operator has set for it. 0: any."""
+    kv_format: KvFormat = "f32"
+    experts: NodeSpeed | None = None
+    """The speed of experts that are not on the device of their layer."""
+    may_be_first: bool = True
+    stored: tuple[tuple[int, int], ...] = ()
+    """The ranges of layers that it need not fetch."""
+    lacks_fused_prefill: bool = False
+
+
+class StageHosts:
+    """Creates the hosts of one model and workload, and caches their tables."""
+
+    def __init__(
+        self,
+        card: ModelCard,
+        workload: Workload,
+        bounds: Sequence[int],
+        prefill_chunk_tokens: int,
+        activations: ActivationEncoding = "exact",
+        micro_batches: int = 1,
+        snapshots: int = 0,
+        expert_slots: int = 0,
+    ) -> None:
+        self.terms = ObjectiveTerms.of(workload, prefill_chunk_tokens, micro_batches)
+        self.bounds = tuple(bounds)
+        self._card = card
+        self._workload = workload
+        self._snapshots, self._expert_slots = snapshots, expert_slots
+        self._prefill_chunk_tokens = prefill_chunk_tokens
+        self._activations: ActivationEncoding = activations
+        self._works: dict[tuple[int, KvFormat], ModelWork] = {}
+        self._needs: dict[tuple[int, KvFormat, int, bool], RangeNeeds] = {}
+        self._reach: dict[tuple[int, int], tuple[int, ...]] = {}
+        self._tables: dict[object, tuple[tuple[int, ...], ...]] = {}
+
+    def work(self, arithmetic: bool | Arithmetic, kv_format: KvFormat = "f32") -> ModelWork:
+        """The model's work on engines with this arithmetic and KV format."""
+        key = arithmetic, kv_format
+        if key not in self._works:
+            self._works[key] = model_work(with_kv_format(self._card, kv_format), arithmetic, self._activations)
+        return self._works[key]
+
+    def capacity(self, traits: NodeTraits, ranks: int = 1) -> NodeCapacity:
+        """Memory of a node for one seat in a group of `ranks`."""
+        key = traits.arithmetic, traits.kv_format, ranks, traits.lacks_fused_prefill
+        if key not in self._needs:
+            self._needs[key] = RangeNeeds.of(
+                with_kv_format(self._card, traits.kv_format),
+                self._workload.context_tokens,
+                self._workload.concurrency,
+                traits.arithmetic,
+                self._prefill_chunk_tokens,
+                ranks,
+                self._snapshots,
+                self._expert_slots,
+                traits.lacks_fused_prefill,
+            )
+        return NodeCapacity(
+            self._needs[key], traits.overhead_bytes, traits.free_bytes, may_be_first=traits.may_be_first
+        )
+
+    def _furthest(self, traits: NodeTraits, ranks: int) -> tuple[int, ...]:
+        """`cut_points.furthest` of a node, cached because it is needed for each group that the node could be in."""
+        key = traits.index, ranks
+        if key not in self._reach:
+            self._reach[key] = furthest(self.capacity(traits, ranks), self.bounds)
+        return self._reach[key]
+
+    def node(self, traits: NodeTraits) -> StageHost:
+        """This node as a host."""
+        return self._make([traits], None)
+
+    def times(self, traits: NodeTraits) -> StageHost:
+        """This node as a host with unlimited memory."""
+        return self._timed([traits], None)
+
+    def group(
+        self, ranks: Sequence[NodeTraits], inner: LinkSpeed, in_engine: float | None = None, *, in_ring: bool = False
+    ) -> StageHost:
+        """A tensor group as a host.
+
+        Args:
+            ranks: its nodes in the order of the ranks.
+            inner: the slowest link between them.
+            in_engine: `StageSpeed.sum_seconds`.
+            in_ring: `StageSpeed.in_ring`.
+        """
+        if in_engine is None:
+            in_engine = sum_seconds_of(bool(ranks[0].arithmetic))
+        return self._make(ranks, inner, in_engine, in_ring=in_ring)
+
+    def _make(
+        self, ranks: Sequence[NodeTraits], inner: LinkSpeed | None, in_engine: float = 0.0, *, in_ring: bool = False
+    ) -> StageHost:
+        reach = [self._furthest(traits, len(ranks)) for traits in ranks]
+        latest = reach[0] if len(ranks) == 1 else tuple(min(ends) for ends in zip(*reach, strict=True))
+        host = self._timed(ranks, inner, in_engine, in_ring=in_ring, latest=latest)
+        if wanted := {traits.layers for traits in ranks if traits.layers}:
+            host = with_layer_count(host, wanted.pop(), self.bounds)
+        # The ranks of a group have the same layers, so they cannot have different numbers of them.
+        return replace(host, latest=tuple(range(len(self.bounds)))) if wanted else host
+
+    def _timed(
+        self,
+        ranks: Sequence[NodeTraits],
+        inner: LinkSpeed | None,
+        in_engine: float = 0.0,
+        *,
+        in_ring: bool = False,
+        latest: tuple[int, ...] = (),
+    ) -> StageHost:
+        terms, bounds = self.terms, self.bounds
+        speeds = tuple(traits.rates.layers for traits in ranks)
+        # A group with one engine that computes in float32 sends float32.
+        kv_format = largest_format(traits.kv_format for traits in ranks)
+        work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
+        experts = tuple(traits.experts or traits.rates.experts for traits in ranks)
+        chunk, run = self._prefix_sums(
+            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks, len(work.layers)), experts
+        )
+        stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
+        overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))
+        embedding_chunk, embedding_step = (
+            picoseconds(embedding_seconds(work, stage, tokens))
+            + (picoseconds(step_to_ranks_seconds(inner, tokens)) if inner else 0)
+            for tokens in (terms.chunk_tokens, terms.batch)
+        )
+        head = picoseconds(head_seconds(work, stage, terms.batch))
+        images = images_per_objective(self._workload) * image_seconds(self._card, speeds[0])
+        if terms.further_steps:
+            chunk = (*chunk[:-1], chunk[-1] + terms.at_bottleneck(0, head))  # the last block is in the last stage
+        return StageHost(
+            nodes=tuple(traits.index for traits in ranks),
+            members=sum(1 << traits.index for traits in ranks),
+            run=run,
+            chunk=chunk,
+            once=overhead * (1 + terms.steps),
+            first_once=embedding_chunk + terms.steps * embedding_step + picoseconds(images),
+            last_once=terms.steps * head,
+            chunk_once=terms.at_bottleneck(overhead, overhead),
+            first_chunk_once=terms.at_bottleneck(embedding_chunk, embedding_step),
+            latest=latest or (len(bounds) - 1,) * len(bounds),
+            soonest=tuple(range(1, len(bounds) + 1)),
+        )
+
+    def _prefix_sums(
+        self,
+        work: ModelWork,
+        speeds: tuple[NodeSpeed, ...],
+        inner: LinkSpeed | None,
+        all_reduce: tuple[float, bool],
+        seconds_per_byte: tuple[float, ...],
+        experts: tuple[NodeSpeed | None, ...],
+    ) -> tuple[tuple[int, ...], ...]:
+        """(`StageHost.chunk`, `StageHost.run`): prefix sums over the blocks."""
+        key = (id(work), speeds, inner, all_reduce, seconds_per_byte, experts)
+        if key in self._tables:
+            return self._tables[key]
+        terms, share = self.terms, 1 / len(speeds)
+        reduce_step = reduce_chunk = 0
+        if inner is not None:
+            (in_engine, in_ring), size = all_reduce, work.activation_bytes_per_token
+            reduce_step, reduce_chunk = (
+                2 * picoseconds(in_engine + all_reduce_seconds(len(speeds), tokens * size, inner, in_ring=in_ring))
+                for tokens in (terms.batch, terms.chunk_tokens)
+            )
+        decode = partial(layer_decode_seconds, batch=terms.batch, context=terms.context, share=share)
+        prefill = partial(layer_prefill_seconds, chunk=terms.chunk_tokens, context=terms.chunk_context, share=share)
+        by_rank = list(zip(speeds, experts, strict=True))
+        costs: dict[int, tuple[int, int]] = {}
+        layers: list[tuple[int, int]] = []
+        for layer, byte_seconds in zip(work.layers, seconds_per_byte, strict=True):
+            # Equal layers share one object, so each is computed once.
+            if id(layer) not in costs:
+                step, chunk = (
+                    reduce + max(picoseconds(with_experts_seconds(seconds, layer, *rank)) for rank in by_rank)
+                    for reduce, seconds in ((reduce_step, decode), (reduce_chunk, prefill))
+                )
+                costs[id(layer)] = chunk, step
+            chunk, step = costs[id(layer)]
+            if len(layers) >= work.prefilled_layers:
+                chunk = reduce_chunk
+            fetching = picoseconds((layer.dense_bytes + layer.experts * layer.expert_bytes) * byte_seconds)
+            layers.append((terms.at_bottleneck(chunk, step), chunk + terms.steps * step + fetching))
+        sums = [tuple(accumulate(column, initial=0)) for column in zip(*layers, strict=True)]
+        self._tables[key] = tuple(tuple(column[bound] for bound in self.bounds) for column in sums)
+        return self._tables[key]
+
+
+def with_layer_count(host: StageHost, layers: int, bounds: Sequence[int]) -> StageHost:
+    """The host, limited to stages with exactly this number of layers, where cut points and memory allow them."""
+    index = {layer: position for position, layer in enumerate(bounds)}
+    ends = [index.get(layer + layers, position) for position, layer in enumerate(bounds)]
+    fitting = [end if end <= host.latest[start] else start for start, end in enumerate(ends)]
+    # The searches need ascending ends. A start that allows no end gets a latest end before its soonest.
+    rising = list(accumulate(fitting, max))
+    soonest = [0] * len(bounds)
+    following = len(bounds)
+    for start in range(len(bounds) - 1, -1, -1):
+        following = fitting[start] if fitting[start] > start else following
+        soonest[start] = following
+    return replace(host, latest=tuple(rising), soonest=tuple(soonest))
+
+
+def _seconds_per_byte(ranks: Sequence[NodeTraits], layer_count: int) -> tuple[float, ...]:
+    """For each layer, J per byte of weights that must be fetched first. The ranks of a group fetch at the same time."""
+    seconds = [0.0] * layer_count
+    for each in sorted(ranks, key=lambda each: -each.fetch_bytes_per_second):  # the slowest one counts
+        for start, end in missing_ranges(each.stored, 0, layer_count) if each.fetch_bytes_per_second else ():
+            seconds[start:end] = [1 / (each.fetch_bytes_per_second * REQUESTS_PER_MOVE)] * (end - start)
+    return tuple(seconds)
+
+
+# --- links between ranks --------------------------------------------------------------------------
+
+Links = Mapping[tuple[int, int], LinkSpeed]
+"""Links by the indices of their nodes."""
+
+
+def slowest_between(order: Sequence[int], links: Links) -> LinkSpeed:
+    """The worst latency, bandwidth and software cost between these nodes: every rank waits for all others."""
+    return LinkSpeed.worst([links[pair] for pair in permutations(order, 2)])
+
+
+def rank_order(nodes: Sequence[int], links: Links, message_bytes: float) -> tuple[int, ...]:
+    """The nodes of a tensor group by rank. The first rank sends each step to the others, so it is the one that reaches
+    all of them soonest.
+    """
+
+    def seconds(node: int) -> float:
+        return max(hop_seconds(links[node, other], message_bytes) for other in nodes if other != node)
+
+    first = min(nodes, key=seconds)
+    return (first, *(node for node in nodes if node != first))

@@ -1,0 +1,361 @@
+"""What Macs and discrete GPUs offer and what models need there, with the platforms' facts faked."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import re
+import struct
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import msgspec
+import psutil
+import pytest
+
+from meshinfer.base.units import GIB, MIB
+from meshinfer.cli.doctor.machine import engine
+from meshinfer.cli.settings import with_values
+from meshinfer.cli.settings_file import FILE_NAME, settings_of
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import KNOWN, KnownModel
+from meshinfer.planning.capacity.memory import activation_bytes, fuses_attention
+from meshinfer.planning.capacity.pool_sizes import fits_in_order
+from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.planner import plan
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.machine import facts
+from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
+from meshinfer.serving.machine.usable_memory import children_bytes
+from meshinfer.serving.seats.runner_orders import _in_flight
+from meshinfer.system import memory as available_memory
+from meshinfer.system.memory import peak_resident_bytes, resident_bytes
+from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu
+from meshinfer.testing.cards import model_card, node_card
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.wire.codec import decode, encode
+
+# --- a Mac ------------------------------------------------------------------------------------------
+
+PAGE_BYTES = 16384
+MACS = {8: (2 / 3, 4.5), 16: (2 / 3, 6), 24: (2 / 3, 7), 32: (2 / 3, 8), 36: (3 / 4, 8), 64: (3 / 4, 10)}
+"""By GiB of memory: Metal's share of it on macOS 14 and 15, and an estimate of the GiB that macOS and a few programs take."""
+
+
+@dataclass
+class Mac:
+    """The system calls of a Mac whose file cache has filled the memory that programs leave."""
+
+    gib: int = 16
+    wired_limit_mb: int = 0
+
+    def pages(self) -> tuple[int, int, int, int]:
+        """Free, wired, anonymous and file-backed pages."""
+        total, taken = self.gib * GIB // PAGE_BYTES, int(MACS[self.gib][1] * GIB) // PAGE_BYTES
+        free, wired = total // 100, taken // 3
+        return free, wired, taken - wired, total - taken - free
+
+    def virtual_memory(self) -> SimpleNamespace:
+        """psutil counts free and inactive pages, and xnu keeps half of the pageable ones inactive."""
+        free, _, anonymous, files = self.pages()
+        return SimpleNamespace(total=self.gib * GIB, available=(free + (anonymous + files) // 2) * PAGE_BYTES)
+
+    def mach_host_self(self) -> int:
+        return 1
+
+    def host_statistics64(self, _host: int, flavor: int, words: Any, _count: Any) -> int:
+        assert flavor == 4
+        free, wired, anonymous, files = self.pages()
+        half = (anonymous + files) // 2
+        struct.pack_into("=4I9Q2I4Q4IQ", words, 0, free, half, half, wired, *[0] * 17, files, anonymous, 0)
+        return 0
+
+    def sysctlbyname(self, name: bytes, value: Any, *_more: Any) -> int:
+        assert name == b"iogpu.wired_limit_mb"
+        struct.pack_into("=i", value, 0, self.wired_limit_mb)
+        return 0
+
+    def proc_pid_rusage(self, _pid: int, flavor: int, words: Any) -> int:
+        """`rusage_info_v4` is a UUID and 35 numbers. The 7th is the resident set, the 8th the footprint, the 29th its peak."""
+        assert flavor == 4
+        struct.pack_into("=16s35Q", words, 0, b"", *[0] * 6, GIB, 5 * GIB, *[0] * 20, 6 * GIB, *[0] * 6)
+        return 0
+
+    async def ask_engine(self, *_more: Any) -> EngineFacts:
+        return EngineFacts("Apple M3", False, self.wired_limit_mb * MIB or int(self.gib * GIB * MACS[self.gib][0]))
+
+
+@pytest.fixture
+def mac(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mac]:
+    mac = Mac()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        patch.setattr(mmap, "PAGESIZE", PAGE_BYTES)
+        patch.setattr(ctypes, "CDLL", lambda _name: mac)
+        patch.setattr(psutil, "virtual_memory", mac.virtual_memory)
+        patch.setattr(available_memory, "_mach_host", lambda: (mac, 1))
+        patch.setattr(available_memory, "_limited_groups", lambda *_: [])
+        patch.setattr(facts, "_ask_engine", mac.ask_engine)
+        yield mac
+
+
+async def offer(home: Path, limit_bytes: int = 0) -> int:
+    return (await measure_machine(home, limit_bytes, 0.1)).memory_usable_bytes
+
+
+@pytest.mark.parametrize(("gib", "offered_gib"), [(8, 3.15), (16, 9.0), (24, 14.4), (32, 19.2), (64, 43.2)])
+async def test_a_mac_offers_its_file_cache_up_to_metals_limit(
+    gib: int, offered_gib: float, mac: Mac, tmp_path: Path
+) -> None:
+    mac.gib = gib
+    assert await offer(tmp_path) == pytest.approx(offered_gib * GIB, abs=MIB)
+
+
+async def test_a_raised_wired_limit_counts_until_a_restart(
+    mac: Mac, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    usual = 16 * GIB * 2 // 3
+    assert await offer(tmp_path, 13 * GIB) == usual
+    assert "sudo sysctl iogpu.wired_limit_mb=13312" in caplog.text
+    mac.wired_limit_mb = 13_312
+    assert await offer(tmp_path, 13 * GIB) == 13 * GIB
+    mac.wired_limit_mb = 0
+    assert await offer(tmp_path, 13 * GIB) == usual
+
+
+def test_doctor_names_metals_limit(mac: Mac, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(DEVICE_VARIABLE, "")  # doctor sets it
+    assert engine(tmp_path).text == "computes on Apple M3, which may use 10.67 GiB of the memory"
+
+
+def test_the_memory_of_a_process_includes_metals_buffers(mac: Mac, monkeypatch: pytest.MonkeyPatch) -> None:
+    child = SimpleNamespace(pid=2, memory_info=lambda: SimpleNamespace(rss=GIB))
+    monkeypatch.setattr(psutil.Process, "children", lambda _self, recursive: [child])
+    assert (resident_bytes(), peak_resident_bytes(), children_bytes()) == (5 * GIB, 6 * GIB, 5 * GIB)
+
+
+def test_missing_system_calls_leave_psutils_figures(mac: Mac, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("host_statistics64", "sysctlbyname", "proc_pid_rusage"):
+        monkeypatch.delattr(Mac, name)
+    assert available_memory.available_bytes() == mac.virtual_memory().available
+    assert available_memory.wired_limit_bytes() == 0
+    assert resident_bytes() == pytest.approx(psutil.Process().memory_info().rss, rel=0.1)
+
+
+# --- a discrete GPU ---------------------------------------------------------------------------------
+
+
+async def on_a_card(monkeypatch: pytest.MonkeyPatch, settings: Settings, ram_gib: int, card_gib: int) -> MachineFacts:
+    """The facts of a machine whose desktop takes 1 GiB of the card."""
+    gpu = Gpu(0, "GPU-a", "NVIDIA", card_gib * GIB, (card_gib - 1) * GIB, capability=7.5)
+
+    async def ask(_home: Path) -> EngineFacts:
+        return EngineFacts(gpu.name, False, gpu.free_bytes)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "linux")
+        patch.setattr(facts, "engine_facts", ask)
+        patch.setattr(facts, "own_gpu", lambda: gpu)
+        patch.setattr(facts, "total_bytes", lambda: ram_gib * GIB)
+        patch.setattr(facts, "available_bytes", lambda: ram_gib * GIB // 2)
+        limit, follows, share = settings.memory_limit_bytes, settings.memory_limit_follows, settings.memory_limit_share
+        return await measure_machine(settings.home, limit, 0.1, limit_follows=follows, limit_share=share)
+
+
+@pytest.mark.parametrize(
+    ("memory", "ram_gib", "card_gib", "offered_gib"),
+    [
+        ("0", 16, 24, 20.7),
+        ("20GiB", 16, 24, 20),
+        ("50%", 16, 24, 12),
+        ("0", 32, 8, 6.3),
+        ("16GiB", 32, 8, 8),
+        ("50 %", 32, 8, 4),
+        ("100%", 32, 8, 6.3),
+    ],
+)
+async def test_a_discrete_gpu_offers_its_own_memory(
+    memory: str, ram_gib: int, card_gib: int, offered_gib: float, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / FILE_NAME).write_text('memory = "25%"')
+    machine = await on_a_card(monkeypatch, with_values(settings_of(tmp_path), [f"memory={memory}"]), ram_gib, card_gib)
+    assert (machine.memory_total_bytes, machine.compute_capability) == (card_gib * GIB, 7.5)
+    assert machine.memory_usable_bytes == pytest.approx(offered_gib * GIB, abs=MIB)
+
+
+async def test_a_stored_share_and_a_runners_overhead_are_those_of_the_card(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / FILE_NAME).write_text('memory = "25%"')
+    stored = settings_of(tmp_path)
+    machine = await on_a_card(monkeypatch, stored, 32, 8)
+    fitted = settings_on(machine, stored)
+    assert (fitted.memory_limit_bytes, fitted.memory_limit_follows) == (2 * GIB, True)
+    assert fitted.runner_overhead_bytes == 512 * MIB
+    assert settings_on(machine, replace(stored, runner_overhead_bytes=GIB)).runner_overhead_bytes == GIB
+
+
+# --- the catalogue ----------------------------------------------------------------------------------
+
+
+class Shape(NamedTuple):
+    """From a model's config.json."""
+
+    layers: int
+    hidden: int
+    inner: int
+    heads: int
+    kv_heads: int
+    head_width: int
+    vocabulary: int
+    tied: bool
+    experts: int = 0
+    """A token uses eight of them."""
+    bits: float = 4.5
+    """4 for each weight, and a scale and a bias of 16 for each group of 64."""
+
+
+SHAPES = {
+    "smollm2-135m": Shape(30, 576, 1536, 9, 3, 64, 49_152, True, bits=6.9),
+    "qwen3-0.6b": Shape(28, 1024, 3072, 16, 8, 128, 151_936, True),
+    "llama-3.2-1b": Shape(16, 2048, 8192, 32, 8, 64, 128_256, True),
+    "gemma-3-1b": Shape(26, 1152, 6912, 4, 1, 256, 262_144, False),  # the conversion stores its LM head again
+    "llama-3.2-3b": Shape(28, 3072, 8192, 24, 8, 128, 128_256, True),
+    "qwen3-4b": Shape(36, 2560, 9728, 32, 8, 128, 151_936, True),
+    "llama-3.1-8b": Shape(32, 4096, 14_336, 32, 8, 128, 128_256, False),
+    "qwen3-8b": Shape(36, 4096, 12_288, 32, 8, 128, 151_936, False),
+    "qwen3-30b-a3b": Shape(48, 2048, 768, 32, 4, 128, 151_936, False, experts=128),
+    "llama-3.3-70b": Shape(80, 8192, 28_672, 64, 8, 128, 128_256, False),
+    "qwen3-235b-a22b": Shape(94, 4096, 1536, 64, 4, 128, 151_936, False, experts=128),
+}
+NUMBERS = ("one", "two", "three", "four", "five", "six", "seven", "eight")
+
+
+def card_of(shape: Shape) -> ModelCard:
+    attention = 2 * shape.hidden * (shape.heads + shape.kv_heads) * shape.head_width
+    mlp = 3 * shape.hidden * shape.inner * max(1, shape.experts) + shape.hidden * shape.experts
+    table = int(shape.vocabulary * shape.hidden * shape.bits / 8)
+    layer = LayerCard(
+        TensorBytes(int((attention + mlp) * shape.bits / 8)),
+        2 * shape.kv_heads * shape.head_width,
+        attention_flops_per_pair=4 * shape.heads * shape.head_width,
+    )
+    return model_card(
+        [0] * shape.layers,
+        layers=(layer,) * shape.layers,
+        embedding_bytes=table,
+        head_bytes=0 if shape.tied else table,
+        tied_embeddings=shape.tied,
+        hidden_size=shape.hidden,
+        activation_elements_per_token=shape.hidden,
+        intermediate_size=shape.inner * (8 if shape.experts else 1),
+        attention_heads=shape.heads,
+        vocab_size=shape.vocabulary,
+    )
+
+
+def shape_of_size(size_bytes: int) -> Shape:
+    """A dense Llama with that many bytes. Models with windows or recurrent layers need less KV cache than it does."""
+    layers, hidden = (16, 2048) if size_bytes < GIB else (48, 4096)
+    weights = size_bytes * 8 / 4.5 - 65_536 * hidden
+    inner = (weights / layers / hidden - 2 * (hidden + 512)) / 3
+    return Shape(layers, hidden, int(inner), hidden // 128, 4, 128, 65_536, True)
+
+
+def laptops_of(known: KnownModel) -> list[tuple[int, int]]:
+    """Each (number, GiB) that its line names. A line without any promises the smallest laptop."""
+    named = re.findall(rf"({'|'.join(NUMBERS)}) (?:laptops? )?of (\d+)", known.about)
+    assert len(named) == len(re.findall(r"of \d+", known.about))
+    return [(NUMBERS.index(number) + 1, int(gib)) for number, gib in named] or [(1, 8)]
+
+
+@pytest.mark.parametrize("known", KNOWN, ids=lambda known: known.alias)
+async def test_a_known_model_plans_on_the_laptops_that_its_line_names(
+    known: KnownModel, mac: Mac, tmp_path: Path
+) -> None:
+    """With the usual context for one conversation."""
+    card = card_of(SHAPES.get(known.alias) or shape_of_size(known.size_bytes))
+    # The rest of the files is the tokenizer.
+    assert 0.94 < card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED) / known.size_bytes < 1.005
+    for count, mac.gib in laptops_of(known):
+        home = tmp_path / str(mac.gib)
+        home.mkdir()
+        offered = await offer(home)
+        nodes = [node_card(f"mac{number}", offered, runner_overhead_bytes=192 * MIB) for number in range(count)]
+        preview = plan(Topology.of(nodes, ()), card, Workload(4096, 1), Constraints())
+        assert preview.plans, (count, mac.gib, preview.refusals[0])
+
+
+# --- attention scores -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("head_width", "changes", "is_fused"),
+    [
+        (64, {}, True),
+        (128, {}, True),
+        (192, {}, False),
+        (256, {}, False),
+        (128, {"float_bytes_per_element": 4}, False),
+        (128, {"model_type": "gemma2"}, False),
+    ],
+)
+def test_attention_scores_count_where_gpus_compute_them_whole(
+    head_width: int, changes: dict[str, Any], is_fused: bool
+) -> None:
+    card = replace(card_of(Shape(4, 1024, 4096, 16, 1, head_width, 1000, True)), **changes)
+    scores = 16 * 512 * 32_768 * 2
+    assert fuses_attention(card, Arithmetic.AS_STORED) == is_fused
+    assert (activation_bytes(card, 32_768, 1, Arithmetic.AS_STORED, 512) < scores) == is_fused
+    assert fuses_attention(card, Arithmetic.FLOAT32_OVER_STORED)
+    assert not fuses_attention(card, Arithmetic.FLOAT32)
+
+
+@pytest.mark.parametrize(
+    ("capability", "changes", "is_fused"),
+    [
+        (7.5, {}, False),
+        (8.0, {}, True),
+        (0.0, {}, True),
+        (7.5, {"computes_float32": True, "keeps_weights": True}, True),  # its GPU has failed
+    ],
+)
+def test_a_gpu_before_ampere_reserves_attention_scores_and_limits_its_chunks(
+    capability: float, changes: dict[str, Any], is_fused: bool
+) -> None:
+    card, workload = card_of(Shape(4, 1024, 4096, 32, 1, 128, 1000, True)), Workload(32_768, 1)
+    node = node_card("pc", 6 * GIB, platform="Linux", compute_capability=capability, **changes)
+    topology = Topology.of([node], ())
+    found = plan(topology, card, workload, Constraints()).plans[0]
+    assert (found.memory[0].activation_bytes < 2 * GIB) == is_fused
+
+    small = replace(node, memory_usable_bytes=2 * GIB)
+    assert bool(plan(Topology.of([small], ()), card, workload, Constraints()).plans) == is_fused
+    assert fits_in_order(card, 32_768, 1, [small], 512) == is_fused
+
+    this_node: Any = SimpleNamespace(
+        mesh=SimpleNamespace(topology=lambda: topology),
+        settings=Settings(),
+        own_card=lambda: node,
+        speculates=lambda _placement: False,
+    )
+    held: Any = SimpleNamespace(placement=found.placement, card=card, key=SimpleNamespace(seat_index=0))
+    assert (steps := _in_flight(this_node, held)) is not None
+    assert steps.fuses_attention == is_fused, "the scheduler limits tokens × position by this"
+
+
+def test_a_card_without_a_compute_capability_decodes() -> None:
+    earlier = msgspec.to_builtins(node := node_card("pc", GIB))
+    del earlier["compute_capability"]
+    assert decode(NodeCard, encode(earlier)) == node
+
+
+def test_sampling_on_a_gpu_counts_where_it_exceeds_a_prefill_chunk() -> None:
+    card = card_of(SHAPES["gemma-3-1b"])
+    assert activation_bytes(card, 256, 16, Arithmetic.AS_STORED, 512) > 24 * card.vocab_size * 16
