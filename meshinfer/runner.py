@@ -51,13 +51,13 @@ from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.formats.gguf import stored_gguf
-from meshinfer.pipeline.agent_connection import AgentConnection
-from meshinfer.pipeline.channels import Channels
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.pipeline.connections.agent_connection import AgentConnection
+from meshinfer.pipeline.connections.channels import Channels
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Mailbox
 from meshinfer.pipeline.embedder_loop import EmbedderLoop
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
-from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage

@@ -2,7 +2,7 @@
 
 A thread that runs out of memory ends and may be unable to report it. Python prints the exception and continues, and the
 other threads wait forever for its results. So the whole process exits, which its agent notices at once. Threads report
-all other errors to whatever waits for them (`pipeline.channel`): malformed bytes from another node must not end a
+all other errors to whatever waits for them (`pipeline.connections.channel`): malformed bytes from another node must not end a
 process.
 """
 

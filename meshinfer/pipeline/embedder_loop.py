@@ -15,10 +15,10 @@ from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMe
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Embedder
 from meshinfer.models.engine_crashes import unexpected_error
-from meshinfer.pipeline.channel import Channel, send_record
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import ORIGINS_LANE_RECORDS, Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.embedder_queue import EmbedderQueue, QueuedBatch, StepPart
-from meshinfer.pipeline.mailbox import ORIGINS_LANE_RECORDS, Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import IDLE_SECONDS, WARM_UP_TOKENS
 from meshinfer.transport.certificates import fingerprint

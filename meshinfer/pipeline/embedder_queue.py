@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.records import EmbedBatch
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from meshinfer.base.errors import EngineFault
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.runner_control import COMPUTED_NAN
 

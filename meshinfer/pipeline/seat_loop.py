@@ -4,16 +4,16 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`pipeline.stage`). The first one also carries out the scheduler's actions (`pipeline.turns`), and the
+Every seat runs its layers (`pipeline.stage`). The first one also carries out the scheduler's actions (`pipeline.scheduling.turns`), and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
-of a step, the ranks run all-reduces (`pipeline.all_reduce`); at its end, only the first rank sends something.
+of a step, the ranks run all-reduces (`pipeline.connections.all_reduce`); at its end, only the first rank sends something.
 
 If a channel between seats breaks, the instance ends: every session and the agent are told, the other seats' channels
 are closed so that the whole pipeline notices, and caches are freed except those of sessions that may be opened again
-(`pipeline.prefix_cache`). The process stays: its agent either stops it or lets the loaded layers serve a seat of the next
+(`pipeline.caching.prefix_cache`). The process stays: its agent either stops it or lets the loaded layers serve a seat of the next
 epoch.
 """
 
@@ -27,21 +27,21 @@ from typing import Any
 from meshinfer.base.errors import ProtocolError, Refused
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array
-from meshinfer.pipeline.all_reduce import RankExchange
-from meshinfer.pipeline.channel import Channel, send_record
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Arrived, Broken, Mail, Mailbox, Opened
+from meshinfer.pipeline.connections.neighbours import Neighbours
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
-from meshinfer.pipeline.image_encoding import ImageEncoding
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
-from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.nan_watch import NanWatch
-from meshinfer.pipeline.neighbours import Neighbours
-from meshinfer.pipeline.scheduler import Scheduler, max_step_tokens
+from meshinfer.pipeline.scheduling.scheduler import Scheduler, max_step_tokens
+from meshinfer.pipeline.scheduling.turns import reply_with_layout, submit_ahead, take_turn
 from meshinfer.pipeline.shared_prefill import PrefillWorker
+from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.pipeline.turns import reply_with_layout, submit_ahead, take_turn
+from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.codec import decode, encode

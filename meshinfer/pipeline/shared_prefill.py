@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING
 from meshinfer.base.errors import EngineFault, MeshinferError, NoRoom, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock
-from meshinfer.pipeline.block_queue import BlockQueue
-from meshinfer.pipeline.channel import Channel, send_record
-from meshinfer.pipeline.snapshots import choose_snapshots
+from meshinfer.pipeline.caching.block_queue import BlockQueue
+from meshinfer.pipeline.caching.snapshots import choose_snapshots
+from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.wire.images import check_ids
 from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PackedTensor, PrefillChunk, PrefillOpened
 from meshinfer.wire.records import OpenPrefill, PromptOutline, SessionFailed
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import LayerPrefill
-    from meshinfer.pipeline.counters import RunnerCounters
-    from meshinfer.pipeline.disk_cache import DiskCache
+    from meshinfer.pipeline.caching.disk_cache import DiskCache
+    from meshinfer.pipeline.connections.counters import RunnerCounters
     from meshinfer.pipeline.nan_watch import NanWatch
-    from meshinfer.pipeline.scheduler import Scheduler
+    from meshinfer.pipeline.scheduling.scheduler import Scheduler
     from meshinfer.pipeline.stage import PipelineStage
     from meshinfer.wire.frames import Tensor
     from meshinfer.wire.runner_control import LoadSeat

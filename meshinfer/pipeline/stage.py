@@ -23,18 +23,18 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.engine.interface import Array, EngineChannel, EngineStage, Features, SequenceCache
-from meshinfer.pipeline.all_reduce import RankExchange
-from meshinfer.pipeline.block_queue import BlockQueue
-from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
-from meshinfer.pipeline.block_writer import BlockWriter
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.disk_cache import DiskCache
-from meshinfer.pipeline.feature_cache import FeatureCache
-from meshinfer.pipeline.image_positions import hit_end, indivisible, step_tokens
-from meshinfer.pipeline.prefix_cache import SessionTable, Trace
-from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
-from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
+from meshinfer.pipeline.caching.block_queue import BlockQueue
+from meshinfer.pipeline.caching.block_reader import BlockReader, DiskLookup
+from meshinfer.pipeline.caching.block_writer import BlockWriter
+from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.pipeline.caching.prefix_cache import SessionTable, Trace
+from meshinfer.pipeline.caching.replay_log import ReplayLog, StepTensors
+from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.vision.feature_cache import FeatureCache
+from meshinfer.pipeline.vision.image_positions import hit_end, indivisible, step_tokens
 from meshinfer.planning.capacity.memory import PROMPTS_AT_ONCE
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor

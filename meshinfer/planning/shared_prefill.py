@@ -48,9 +48,9 @@ _ROUND_TRIPS = 12
 """To open the stages, and to copy the last blocks."""
 _RESTORE_BYTES_PER_SECOND = 500e6
 _SNAPSHOTS = 4
-"""The usual number in a long prompt (`pipeline.snapshots`)."""
+"""The usual number in a long prompt (`pipeline.caching.snapshots`)."""
 _LEAST_CHUNK_TOKENS = 128
-"""Smaller chunks are less efficient (`pipeline.chunk_size`)."""
+"""Smaller chunks are less efficient (`pipeline.scheduling.chunk_size`)."""
 _CHUNKS = 32
 """Chunks grow while there are so many. Filling the pipeline takes one for each helper."""
 _LONGEST_CHUNK_SECONDS = 8.0

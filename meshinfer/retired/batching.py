@@ -9,7 +9,7 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
-from meshinfer.pipeline.batching import CacheHandle, Forward, MicroBatches
+from meshinfer.pipeline.scheduling.batching import CacheHandle, Forward, MicroBatches
 from meshinfer.retired.cache_handles import CacheLog, HandleRow, LoggingHandle
 from meshinfer.retired.pipeline import with_draft
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from meshinfer.pipeline.batching import CacheHandle
+from meshinfer.pipeline.scheduling.batching import CacheHandle
 from meshinfer.wire.steps import CacheOperation
 
 

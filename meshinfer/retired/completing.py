@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from meshinfer.pipeline.prefix_cache import HOLD_SECONDS, SessionTable
-from meshinfer.pipeline.scheduler import Scheduler
-from meshinfer.pipeline.waiting_sessions import ScheduledSession
+from meshinfer.pipeline.caching.prefix_cache import HOLD_SECONDS, SessionTable
+from meshinfer.pipeline.scheduling.scheduler import Scheduler
+from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
 from meshinfer.wire.frames import Frame
 
 MOST_SEQUENCES = 4

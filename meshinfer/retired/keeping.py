@@ -1,4 +1,4 @@
-"""Keeps the KV caches of interrupted sessions by their ids. `pipeline.prefix_cache` finds them by their tokens instead.
+"""Keeps the KV caches of interrupted sessions by their ids. `pipeline.caching.prefix_cache` finds them by their tokens instead.
 
 A kept session takes the slot of one that could run. Replay logs use the memory that the reserved contexts leave.
 """
@@ -15,7 +15,7 @@ from meshinfer.wire.steps import SessionStart
 
 if TYPE_CHECKING:
     from meshinfer.engine.mlx.cache_entry import Entry
-    from meshinfer.pipeline.replay_log import ReplayLog
+    from meshinfer.pipeline.caching.replay_log import ReplayLog
 
 KEPT_SECONDS = 20.0
 """How long after the repair the caches are kept."""

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from meshinfer.pipeline.batching import Forward, MicroBatches
+from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.first_stage import FirstStage
 

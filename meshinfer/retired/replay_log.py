@@ -1,4 +1,4 @@
-"""Replay logs that take and give MLX arrays. `pipeline.replay_log` works with plain buffers instead."""
+"""Replay logs that take and give MLX arrays. `pipeline.caching.replay_log` works with plain buffers instead."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.buffers import from_bytes
 from meshinfer.engine.mlx.stepping import as_tensors
-from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
+from meshinfer.pipeline.caching.replay_log import ReplayLog, StepTensors
 
 
 class StepOutputs(StepTensors):

@@ -26,11 +26,11 @@ from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize, Sampler
-from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.pipeline.connections.agent_connection import HEARTBEAT_SECONDS
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Broken, Opened
 from meshinfer.pipeline.embedder_loop import EmbedderLoop
-from meshinfer.pipeline.mailbox import Broken, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
 from meshinfer.testing.exact_embedder import ExactEmbedder

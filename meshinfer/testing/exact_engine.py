@@ -20,10 +20,10 @@ import numpy as np
 from meshinfer.base.errors import ProtocolError
 from meshinfer.caches.blocks import KvBlock, block_start
 from meshinfer.engine.interface import Activations, Array, CacheSize, LayerPrefill, MemoryReading, Sample, SampleInput
-from meshinfer.pipeline.image_positions import indivisible
-from meshinfer.pipeline.prefix_cache import shared_length
-from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.vision.image_positions import indivisible
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_images import ExactEncoder, with_features
 from meshinfer.topology.activation_encoding import ActivationEncoding

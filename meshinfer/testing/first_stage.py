@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.engine.interface import Array
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.image_encoding import ImageEncoding
-from meshinfer.pipeline.scheduler import Scheduler
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.scheduling.scheduler import Scheduler
+from meshinfer.pipeline.scheduling.turns import reply_with_layout, submit_ahead, take_turn
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.pipeline.turns import reply_with_layout, submit_ahead, take_turn
+from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.wire.records import AskLayout
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl

@@ -16,11 +16,11 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.engine.interface import Array, FrameSender
-from meshinfer.pipeline.all_reduce import PATIENCE_SECONDS, WAIT_SECONDS
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.all_reduce import PATIENCE_SECONDS, WAIT_SECONDS
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Mail, Mailbox
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.mailbox import Mail, Mailbox
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
 from meshinfer.testing.exact_engine import ExactStage
 from meshinfer.testing.network import SimNetwork
@@ -125,7 +125,7 @@ class VirtualWire:
 
 
 class VirtualExchange:
-    """`pipeline.all_reduce.RankExchange` over virtual channels."""
+    """`pipeline.connections.all_reduce.RankExchange` over virtual channels."""
 
     def __init__(
         self,

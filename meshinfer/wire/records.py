@@ -103,7 +103,7 @@ MAX_OUTLINE_TURNS = 256
 
 @dataclass(frozen=True, slots=True)
 class PromptOutline:
-    """Where the messages of a prompt begin, in tokens. Later prompts branch there (`pipeline.snapshots`). 0: unknown."""
+    """Where the messages of a prompt begin, in tokens. Later prompts branch there (`pipeline.caching.snapshots`). 0: unknown."""
 
     system_end: Position = 0
     """The first user message begins."""

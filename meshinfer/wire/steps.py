@@ -8,7 +8,7 @@ the answer to a decode step contains the tokens.
 **Batch layout.** The first stage also numbers each padded batch cache, and sends the operations on them (the *cache log*). They
 add nothing to the rows, but MLX stages of earlier releases cannot run without them. Only `engine.mlx.kv_cache` applies them.
 
-**Prefix cache** (`pipeline.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
+**Prefix cache** (`pipeline.caching.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.
 
 1. A *recall* step sends all tokens of the session through the stages. Each adds what it has of them, in memory and on disk.
@@ -87,7 +87,7 @@ class SessionStart:
     has_grammar: bool = False
     """The last stage has a grammar for this session."""
     snapshots: SnapshotPositions = ()
-    """A stage takes a snapshot when a step ends at one of these positions (`pipeline.snapshots`). The most valuable first."""
+    """A stage takes a snapshot when a step ends at one of these positions (`pipeline.caching.snapshots`). The most valuable first."""
     stores_cache: bool = False
     """See `OpenSession`."""
     images: PromptImages = ()
@@ -183,14 +183,14 @@ class StepControl:
     asks_for_kept: bool = False
     """Only first stages of earlier releases set it, in their first step. That step gets an empty answer."""
     feeds_head: bool = False
-    """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.mtp`)."""
+    """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.speculation.mtp`)."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
     """Number of draft tokens that the head is to propose for that session's next step."""
     looks_on_disk: bool = False
     """In a recall step: stages also report `Kept.stored`. A stage of an earlier release drops both fields."""
     restore: DiskRestore | None = None
     saves_states: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
-    """Sessions of which the stages write a rolling snapshot to disk (`pipeline.rolling_snapshots`)."""
+    """Sessions of which the stages write a rolling snapshot to disk (`pipeline.caching.rolling_snapshots`)."""
     skips_states: Annotated[tuple[SessionNumber, ...], sized(0, 2 * MAX_ROWS)] = ()
     """Sessions that end or reach a planned snapshot, and whose state stays in memory. Earlier releases write it."""
 

@@ -32,7 +32,7 @@ from unittest.mock import patch
 import numpy as np
 
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import StepControl
 from scripts.bench import assets, linear_attention

@@ -25,7 +25,7 @@ from typing import Any, cast
 
 from tokenizers import Tokenizer
 
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import GrammarReady, Sampling, UseGrammar
 from meshinfer.wire.runner_control import StepsInFlight
 from scripts.bench import assets, linear_attention
@@ -46,7 +46,7 @@ def code(name: str) -> str:
 
 def texts() -> dict[str, tuple[str, str]]:
     """The prompt and the output of each row."""
-    source = code("pipeline/scheduler.py")
+    source = code("pipeline/scheduling/scheduler.py")
     edited = re.sub(r"\bsession\b", "request", source, count=12).replace("number", "index", 6)
     words = list(dict.fromkeys(re.findall(r"\b[a-z]{4,6}\b", prose("mesh.md"))))
     traps = [f" one two three four five {word}" for word in words[:200]]

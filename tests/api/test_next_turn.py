@@ -15,7 +15,7 @@ from meshinfer.api.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompts import Prompt, tokenised_prompts
 from meshinfer.api.request_fields import template_call
 from meshinfer.base.ids import ModelId, SessionId
-from meshinfer.pipeline.snapshots import choose_snapshots
+from meshinfer.pipeline.caching.snapshots import choose_snapshots
 from meshinfer.planning.workload import Workload
 from meshinfer.text.completion import TextAnswer
 from meshinfer.wire.records import Sampling

@@ -49,7 +49,8 @@ WATCHDOG = """
 """Continues `FAILING_MLX`."""
 PAGING = """
 import os, time
-from meshinfer.pipeline import counters, step_timeout
+from meshinfer.pipeline.connections import counters
+from meshinfer.pipeline.scheduling import step_timeout
 
 step_timeout.COLD_SECONDS = step_timeout.SMALL_WEIGHT_BYTES = 0
 step_timeout.PAGING_BYTES_PER_SECOND = 6e6

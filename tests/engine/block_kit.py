@@ -9,7 +9,7 @@ from typing import Any
 
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
-from meshinfer.pipeline.prefix_cache import Trace
+from meshinfer.pipeline.caching.prefix_cache import Trace
 from meshinfer.pipeline.stage import PipelineStage
 
 KIND = CacheKind(ModelId("tiny"), "digest", "any", "any")

@@ -22,13 +22,13 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
 from meshinfer.models.formats.gguf import read_model_header
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.mtp import with_draft_tokens
-from meshinfer.pipeline.prompt_lookup import PromptLookup
-from meshinfer.pipeline.scheduler import max_step_tokens
-from meshinfer.pipeline.speculative import Drafting
+from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
+from meshinfer.pipeline.speculation.draft_length import DraftLength
+from meshinfer.pipeline.speculation.mtp import with_draft_tokens
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_engine import ExactEngine
@@ -528,7 +528,7 @@ def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytes
     assert draft is not None
     prompt, seconds = PROMPT[:12], list[float]()
     clock = SimpleNamespace(perf_counter=lambda: -draft.uncached(prompt))  # a token takes a second
-    monkeypatch.setattr("meshinfer.pipeline.speculative.time", clock)
+    monkeypatch.setattr("meshinfer.pipeline.speculation.speculative.time", clock)
     fix_draft_length(monkeypatch, 1)
     monkeypatch.setattr(DraftLength, "drafted", lambda *args: seconds.append(args[-1]))
     assert Drafting(draft, is_alone=False).guess(1, wanted(1, prompt, 20, GREEDY), prompt)

@@ -19,7 +19,7 @@ from meshinfer.engine.gguf_model import derive_files
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama.cuts import legal_cuts
 from meshinfer.models.formats.gguf import read_header
-from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.system.files import alias
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshinfer.caches.store import BlockStore
-from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepControl
 from tests.engine.test_conformance import SUBJECTS, WITH_STATE, Model, Pipeline

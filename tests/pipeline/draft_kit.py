@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.pipeline.speculation.draft_length import DraftLength
 
 
 def fix_draft_length(monkeypatch: pytest.MonkeyPatch, tokens: int | Callable[[int], int]) -> None:

@@ -16,7 +16,7 @@ from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
-from meshinfer.pipeline.batching import Forward, MicroBatches
+from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
 

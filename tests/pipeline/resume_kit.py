@@ -22,10 +22,10 @@ from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import EngineFault
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.wire.frames import Tensor, TensorSpec
 

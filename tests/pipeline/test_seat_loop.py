@@ -12,9 +12,9 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx import loader
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.placement import Seat

@@ -7,7 +7,7 @@ import trio
 
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import SessionId
-from meshinfer.pipeline import waiting_sessions
+from meshinfer.pipeline.scheduling import waiting_sessions
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats import backups
 from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS

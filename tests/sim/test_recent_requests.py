@@ -10,7 +10,7 @@ import trio
 from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.pipeline.chunk_size import ChunkSize
+from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
 from meshinfer.planning.costs.chunk_rule import scheduled_chunk_tokens
 from meshinfer.planning.recent_requests import STALE_SECONDS, RequestWindow
 from meshinfer.planning.workload import Constraints

@@ -17,7 +17,7 @@ from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
-from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.topology.kv_format import KvFormat
 

@@ -37,9 +37,9 @@ from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSna
 from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
 from meshinfer.engine.llama.vision_encoder import MtmdEncoder
 from meshinfer.models.formats.projector import Projector
-from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
+from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.pipeline.step_times import MOST_GUESSED
 from meshinfer.planning.capacity.llama_memory import llama_host_bytes
 from meshinfer.system.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding

@@ -28,9 +28,9 @@ import psutil
 
 from meshinfer.base.threads import pause
 from meshinfer.engine.mlx.ring_hop import RingHop
-from meshinfer.pipeline.all_reduce import RankExchange
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.system.rdma import rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, ChannelKind
@@ -44,7 +44,7 @@ LATE_FACTOR = 3.0
 does not count as busy any more: otherwise the agent would take this rank for the one that hangs, after 2 s."""
 PATIENCE_SECONDS = 15.0
 PATIENCE_FACTOR = 10.0
-"""The same for giving the ring up. It is the last resort, as in `pipeline.all_reduce`: agents notice a frozen process or a
+"""The same for giving the ring up. It is the last resort, as in `pipeline.connections.all_reduce`: agents notice a frozen process or a
 lost node within 3 s. Lowering it ends rings in which one node swaps."""
 END_SECONDS = 2.0
 """From closing the connections until the process is ended, if MLX does not fail the step."""

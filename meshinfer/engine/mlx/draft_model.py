@@ -26,7 +26,7 @@ from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
-from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.topology.kv_format import KvFormat
 
 _PLAIN = KVCache, BatchKVCache

@@ -102,7 +102,7 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.memory import bound_freed_buffers, read_memory
         from meshinfer.engine.mlx.mtp_head import load_head
         from meshinfer.engine.mlx.stepping import Stepper
-        from meshinfer.pipeline.scheduler import max_step_tokens
+        from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 
         bound_freed_buffers(_freed_buffers_bytes(platform, load, 0))
         placement = load.placement

@@ -1,6 +1,6 @@
 """The numbered caches of a stage's layers, and the cache log that is applied to them.
 
-The first stage lays out the padded batches (`pipeline.batching`). Operations on them travel with the next
+The first stage lays out the padded batches (`pipeline.scheduling.batching`). Operations on them travel with the next
 step (`wire.steps.CacheOperation`). Every stage, including the first, applies the same operations in the same order to
 its own caches, so all stages agree on rows and lengths.
 

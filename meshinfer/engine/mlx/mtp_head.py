@@ -35,7 +35,7 @@ from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import override_call
 from meshinfer.engine.mlx.tensor_uses import PartialFiles
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
 from meshinfer.wire.steps import StepControl
 

@@ -1,4 +1,4 @@
-"""Takes and restores snapshots: the parts of one sequence's KV cache that cannot be truncated (`pipeline.snapshots`).
+"""Takes and restores snapshots: the parts of one sequence's KV cache that cannot be truncated (`pipeline.caching.snapshots`).
 
     keys and values of all positions    not in the snapshot; truncated when it is restored
     sliding window, chunked attention   the tokens that later steps attend to

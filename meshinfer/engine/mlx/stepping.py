@@ -59,9 +59,9 @@ from meshinfer.engine.mlx.step_images import StepImages
 from meshinfer.engine.mlx.tensor_group import Exchange
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import VlmModel
-from meshinfer.pipeline.all_reduce import RankExchange
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat, largest_format

@@ -7,7 +7,7 @@ Most requests are open-ended, so a session counts with the tokens that it has, n
 - Later sessions may pass one that does not fit, but only while older sessions are in its way. So no session starves.
 - When the running sessions outgrow the pool, the youngest is preempted. The oldest always continues.
 
-The first stage (`pipeline.admission`) follows these rules.
+The first stage (`pipeline.scheduling.admission`) follows these rules.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ tokens of the others."""
 SAVED_STATES = 1
 """Copies of one session's recurrent states from which speculative decoding rolls back rejected draft tokens."""
 _ROLLBACK_TOKENS = 16
-"""The longest speculative step (`pipeline.step_times.MOST_GUESSED` and one token)."""
+"""The longest speculative step (`pipeline.speculation.step_times.MOST_GUESSED` and one token)."""
 
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
@@ -266,7 +266,7 @@ def activation_bytes(
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
     - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
     - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (`fuses_attention`).
-      Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
+      Beyond the context, the first stage makes chunks smaller (`pipeline.scheduling.chunk_size`);
     - the second copy of a cache.
 
     A recurrent layer may need more than MLP and attention (`_recurrent_bytes`).

@@ -2,7 +2,7 @@
 
 A runner that dies closes its sockets, so all its neighbours notice. A runner that is frozen or hangs closes nothing,
 and its whole instance waits. Its own agent should detect that before the first stage gives the step up
-(`pipeline.step_timeout`):
+(`pipeline.scheduling.step_timeout`):
 
     silent    no message between several checks: no thread of the process runs (stopped, swapped out)
     stuck     several heartbeats report that one step takes far too long: the computing thread hangs
@@ -42,7 +42,7 @@ SILENT_LOOKS = 7
 """A runner is frozen if this many checks in a row found no message, and none came for `SILENT_SECONDS`. Late checks do
 not count, so a node that was suspended, or whose cores are all busy, ends none of its runners."""
 SILENT_SECONDS = 1.75
-"""A little less than the 2 s for which the first stage waits for a step (`pipeline.step_timeout`); heartbeats cross no
+"""A little less than the 2 s for which the first stage waits for a step (`pipeline.scheduling.step_timeout`); heartbeats cross no
 network. If the first stage itself is frozen, only its own agent notices. With this value the pause is then 3 s, as for
 the other stages."""
 SILENT_FACTOR = 6.0

@@ -16,7 +16,7 @@ from meshinfer.base.units import MIB
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import load_range
-from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds
 from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline

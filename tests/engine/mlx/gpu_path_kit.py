@@ -23,9 +23,9 @@ from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.placement import DIRECT, Placement, Seat

@@ -15,10 +15,10 @@ from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.pipeline import speculative as drafting
-from meshinfer.pipeline.draft_length import DraftLength
-from meshinfer.pipeline.pending_steps import PendingStep
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.scheduling.pending_steps import PendingStep
+from meshinfer.pipeline.speculation import speculative as drafting
+from meshinfer.pipeline.speculation.draft_length import DraftLength
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests import slow_except

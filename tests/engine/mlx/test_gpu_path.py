@@ -20,8 +20,8 @@ from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.pipeline.prefix_cache import SessionTable
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.caching.prefix_cache import SessionTable
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import CancelSession, OpenSession, Sampling, SessionFailed
 from meshinfer.wire.steps import CacheOperation, StepControl
 from tests.engine.mlx.every_model import SKIPPED, model_types, write_weights
@@ -258,7 +258,7 @@ def test_prefix_cache_is_right_after_stops_and_a_cancellation(name: str):
 @pytest.mark.parametrize("micro_batches", [1, 2])
 @pytest.mark.parametrize("name", ["llama", "gemma3_text", "falcon_h1"])
 def test_preemption_and_a_new_epoch_change_no_token(name: str, micro_batches: int, caplog: pytest.LogCaptureFixture):
-    caplog.set_level("INFO", "meshinfer.pipeline.admission")
+    caplog.set_level("INFO", "meshinfer.pipeline.scheduling.admission")
     records = [request(n, 3 * n, 24) for n in (1, 2, 3)]
     instance = Instance(name, [True], context=8, concurrency=8, micro_batches=micro_batches)
     instance.open(*records)

@@ -19,10 +19,10 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
-from meshinfer.pipeline.batching import Forward
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.scheduling.batching import Forward
+from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.testing.cards import node_card

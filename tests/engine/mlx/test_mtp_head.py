@@ -19,8 +19,8 @@ from meshinfer.engine.mlx import mtp_head
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.mtp_layers import ModelParts, open_head
-from meshinfer.pipeline import mtp
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation import mtp
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from tests.engine.mlx.mtp_kit import CONFIGS, WIDTH, Tensors, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.engine.sampling_filters import weigh, with_dry_penalty
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 

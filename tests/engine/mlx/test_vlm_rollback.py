@@ -1,4 +1,4 @@
-"""Rejected draft tokens leave no trace in mlx-vlm's caches. `tests/pipeline/test_rollback.py` has whole sessions."""
+"""Rejected draft tokens leave no trace in mlx-vlm's caches. `tests/pipeline/speculation/test_rollback.py` has whole sessions."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.testing.cards import node_card
 from meshinfer.transport import probe_channel
 from meshinfer.transport.arrivals import Arrival

@@ -6,9 +6,9 @@ import pytest
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
-from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.pipeline.step_timeout import COLD_STEPS, FLOOR_SECONDS
+from meshinfer.pipeline.connections.agent_connection import HEARTBEAT_SECONDS
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.scheduling.step_timeout import COLD_STEPS, FLOOR_SECONDS
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.ledger import EndRunner, RebindRunner, SeatLedger, StartRunner

@@ -76,7 +76,7 @@ _HEARTBEAT_SECONDS = 0.6
 """Two heartbeats of a runner, which carry its peaks."""
 _POLL_SECONDS = 0.2
 _IDLE_SECONDS = 15.0
-"""More than `pipeline.step_timeout.COLD_SECONDS`."""
+"""More than `pipeline.scheduling.step_timeout.COLD_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)

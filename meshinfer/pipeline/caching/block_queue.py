@@ -1,0 +1,102 @@
+"""The queue between the engine thread and the disk. A thread empties it, in order, while it has content.
+
+That thread has normal priority. At a lower one it would be preempted while it holds the GIL or the store's lock, and stall others.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from meshinfer.caches.blocks import BlockName, KvBlock
+from meshinfer.pipeline.caching.disk_cache import DiskCache
+
+QUEUE_BYTES = 64 * 2**20
+"""For blocks with a state, and again for the others, so that neither displaces the other. The last block may exceed it. This
+holds a chunk of 512 tokens of an 8B model. Raising it takes memory that no lease counts, while the disk is slow."""
+_MOST_JOBS = 4096
+"""Bounds the queue in front of a disk that hangs, if its jobs have few bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Job:
+    run: Callable[[], object]
+    name: BlockName | None = None
+    size_bytes: int = 0
+
+
+class BlockQueue:
+    """Changes a store without waiting for it. A store in memory is changed at once, because simulations have no threads."""
+
+    def __init__(self, disk: DiskCache) -> None:
+        self._disk = disk
+        self._changed = threading.Condition()
+        self._jobs: deque[_Job] = deque()
+        """The first one is running."""
+        self._names: set[BlockName] = set()
+        self._size_bytes = {False: 0, True: 0}
+        """By `with_state`."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._jobs
+
+    def has_room(self, *, with_state: bool) -> bool:
+        return self._size_bytes[with_state] < QUEUE_BYTES and len(self._jobs) < _MOST_JOBS
+
+    def has(self, name: BlockName) -> bool:
+        """Whether the block is queued or stored."""
+        return name in self._names or self._disk.store.has(self._disk.kind, name, self._disk.layers)
+
+    def put(self, block: KvBlock, cleared_at: float, on_refusal: Callable[[], None]) -> None:
+        """Store a block, as `BlockStore.put` does. `on_refusal` is called on another thread."""
+
+        def write() -> None:
+            if not self._disk.store.put(block, cleared_at=cleared_at):
+                on_refusal()
+
+        self._add(_Job(write, block.name, block.size_bytes))
+
+    def touch(self, names: Sequence[BlockName]) -> None:
+        if names and len(self._jobs) < _MOST_JOBS:
+            self._add(_Job(partial(self._disk.store.touch, self._disk.kind, names)))
+
+    def drop(self, names: Sequence[BlockName]) -> None:
+        self._add(_Job(lambda: [self._disk.store.drop(self._disk.kind, name) for name in names]))
+
+    def then(self, call: Callable[[], object]) -> None:
+        """Call this when all that is queued now is written, perhaps on another thread."""
+        self._add(_Job(call))
+
+    def wait(self, timeout_seconds: float) -> bool:
+        """Wait until all is written. False if that takes longer."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._jobs, timeout_seconds)
+
+    def _add(self, job: _Job) -> None:
+        if self._disk.store.directory is None:
+            job.run()
+            return
+        with self._changed:
+            self._jobs.append(job)
+            if job.name:
+                self._names.add(job.name)
+                self._size_bytes[job.name.with_state] += job.size_bytes
+            if len(self._jobs) == 1:
+                threading.Thread(target=self._work, name="writes blocks", daemon=True).start()
+
+    def _work(self) -> None:
+        while True:
+            self._jobs[0].run()
+            with self._changed:
+                job = self._jobs.popleft()
+                if job.name:
+                    self._names.discard(job.name)
+                    self._size_bytes[job.name.with_state] -= job.size_bytes
+                if not self._jobs:
+                    self._changed.notify_all()
+                    return
+            del job  # its payloads

@@ -1,0 +1,123 @@
+"""Finds a session's blocks in the node's store, and reads them into a KV cache. `pipeline.caching.resume` decides whether it does."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.caches.blocks import BlockName, BlockNames, KvBlock
+
+if TYPE_CHECKING:
+    from meshinfer.engine.interface import EngineStage, SequenceCache
+    from meshinfer.pipeline.caching.block_queue import BlockQueue
+    from meshinfer.pipeline.caching.disk_cache import DiskCache
+
+log = logging.getLogger(__name__)
+
+ASSUMED_BYTES_PER_SECOND = 500e6
+"""Rate of reading, verifying and importing until it is measured."""
+_ASSUMED_BYTES = 16e6
+"""The assumed rate counts as a measurement of this size, so that the latency of a small read says little."""
+_FADING = 0.9
+"""Measurements lose weight with each estimate. So a disk that was slow once is tried again."""
+
+
+@dataclass(slots=True)
+class DiskLookup:
+    """One session's lookup on disk, from its recall step until it joins a micro-batch."""
+
+    tokens: list[int]
+    """All tokens with which it starts."""
+    most: int
+    """Later positions are not offered. A block that cannot be used lowers it."""
+    is_read: bool = False
+    """The stage has read its blocks, and has not reported the result yet."""
+    salt: str = ""
+
+
+class BlockReader:
+    """Reads the blocks of one stage."""
+
+    def __init__(self, stage: EngineStage, disk: DiskCache, queue: BlockQueue) -> None:
+        self._stage, self._disk, self._queue = stage, disk, queue
+        self._read_bytes = self._read_seconds = 0.0
+
+    def positions(self, tokens: Sequence[int], most: int, salt: str = "") -> list[int]:
+        """Ascending positions up to `most` that can be restored. Without snapshots only the last: it can be truncated."""
+        ends = self._ends(BlockNames(tokens, salt))
+        if self._stage.needs_snapshots:
+            return [end for end in ends if end <= most]
+        # Only the session's last token is cut off a block: `most` is lower if a block is unusable.
+        usable = [min(end, most) for end in ends if end <= most or most == len(tokens) - 1]
+        return usable[-1:] if most else []
+
+    def expected_seconds(self, size_bytes: int) -> float:
+        """How long it would take to restore a KV cache of this size."""
+        seconds = self._read_seconds + _ASSUMED_BYTES / ASSUMED_BYTES_PER_SECOND
+        rate = (self._read_bytes + _ASSUMED_BYTES) / seconds
+        self._read_bytes *= _FADING
+        self._read_seconds *= _FADING
+        return size_bytes / rate
+
+    def read(
+        self,
+        lookup: DiskLookup,
+        position: int,
+        goes_on: Callable[[], bool] = lambda: True,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        marks_used: bool = True,
+    ) -> SequenceCache | None:
+        """A detached cache for the first `position` tokens, or up to the end of their block.
+
+        If a block cannot be used, the cache is shorter or None, and `lookup.most` excludes that block.
+
+        Args:
+            lookup: of the session.
+            position: one that `positions` has offered.
+            goes_on: called after each block. False ends the reading.
+            clock: measures the rate.
+            marks_used: whether this delays the eviction of the blocks.
+        """
+        disk, with_state, names = self._disk, self._stage.needs_snapshots, BlockNames(lookup.tokens, lookup.salt)
+        end = position if with_state else min((end for end in self._ends(names) if end >= position), default=position)
+        chain = names.chain(end, with_state=with_state)
+        read: list[BlockName] = []
+
+        def blocks() -> Iterator[KvBlock]:
+            for name in chain:
+                if (block := disk.store.read(disk.kind, name, disk.layers)) is None:
+                    log.info("the block that ends at %d is damaged or gone", name.end)
+                    lookup.most = min(position, name.end) - 1
+                    return
+                read.append(name)
+                self._read_bytes += block.size_bytes
+                yield block
+                if name is not chain[-1] and not goes_on():
+                    lookup.most = 0
+                    return
+
+        began, cache = clock(), None
+        try:
+            cache = self._stage.import_blocks(blocks())
+        except (MeshinferError, MemoryError) as error:
+            if lookup.most >= position:  # else the engine only misses the rest of the chain
+                log.warning("blocks up to position %d cannot be restored: %s", end, error)
+                lookup.most = 0
+                if isinstance(error, ProtocolError) and read:
+                    disk.store.drop(disk.kind, read[-1])  # so that it is written again
+                    lookup.most = min(position, read[-1].end) - 1
+        self._read_seconds += clock() - began
+        if cache is None or not read or (with_state and len(read) < len(chain)):
+            return None
+        if marks_used:
+            self._queue.touch(read)  # a change of the index may wait for another writer
+        return cache
+
+    def _ends(self, names: BlockNames) -> list[int]:
+        disk = self._disk
+        return disk.store.ends(disk.kind, disk.layers, names, with_state=self._stage.needs_snapshots)

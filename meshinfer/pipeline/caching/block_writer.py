@@ -1,0 +1,366 @@
+"""Write-behind: copies a stage's KV caches to its node's store, block by block, after the steps that computed them.
+
+    engine thread:   step ── send results ── copy blocks ── next step
+    other thread:                                  └──queue──▶ hash, write          (`pipeline.caching.block_queue`)
+
+| when | what |
+|---|---|
+| a step completes a block | that block |
+| a step ends at a planned snapshot (`pipeline.caching.snapshots`) | a block with the state |
+| the first stage asks for it (`pipeline.caching.rolling_snapshots`) | a block with the state, in the session's series |
+| a session ends, is preempted or interrupted | its last block, with the state if the model has one |
+
+The first stage may skip a state that is not worth its size. The latest session's main states are then written after
+`REST_SECONDS` without requests, or when the epoch ends.
+
+No step waits for the disk. A block that finds the queue full, or that the store refuses, is copied later from memory: one more
+with each step, and all when the runner is idle. Only a rolling snapshot is lost then.
+
+A session is remembered by its own tokens, and only blocks of those are copied. So an entry of the prefix cache may serve as the
+source whoever computed it, and nothing of a request that forbids storing reaches the disk.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.base.errors import OutOfMemory
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.pipeline.caching.rolling_snapshots import saved_position
+from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
+
+if TYPE_CHECKING:
+    from meshinfer.engine.interface import SequenceCache
+    from meshinfer.pipeline.caching.block_queue import BlockQueue
+    from meshinfer.pipeline.caching.disk_cache import DiskCache
+    from meshinfer.pipeline.caching.prefix_cache import KeptCaches, Trace
+    from meshinfer.pipeline.stage import PipelineStage
+    from meshinfer.wire.steps import StepControl
+
+RETRY_TOKENS = 2 * BLOCK_TOKENS
+"""After a refusal, a running session tries again so many tokens later."""
+RETRY_SECONDS = (10.0, 60.0, 600.0)
+"""The pauses after the refusals of an ended session. A chain that is larger than the store is refused every time."""
+REST_SECONDS = 120.0
+"""Longer than most tool calls of a coding agent, whose next turn outdates the skipped states."""
+_MOST_ENDED = 64
+"""Ended sessions that are not stored yet. Each holds a list of its tokens."""
+_TEMPLATE_TAIL_TOKENS = 8
+"""The next turn may render the end of this prompt differently, such as an empty `<think>` block, and the response too. So a
+further partial block ends this far before the response."""
+
+_LONG_PREFIX_TOKENS = 4096
+"""The stored blocks of a longer cache hit are found in one transaction, instead of one for each."""
+
+_Export = Callable[[BlockName], Sequence[bytes | memoryview] | None]
+
+
+@dataclass(slots=True, eq=False)
+class _Progress:
+    """What is stored of one session."""
+
+    session_id: str
+    names: BlockNames
+    cleared_at: float
+    """Of the store when the session began. A later clearing ends its writing."""
+    written: int = 0
+    """The full blocks up to here are stored or queued."""
+    prompt_tokens: int = 0
+    drafts: range = range(0)
+    """The positions of its latest step's draft tokens."""
+    states: list[BlockName] = field(default_factory=list[BlockName])
+    """The blocks with a state that it has queued."""
+    planned: set[int] = field(default_factory=set[int])
+    """The positions of its planned snapshots that were not skipped."""
+    is_refused: bool = False
+    """Set by the queue's thread."""
+    retry_at: float = 0.0
+    """A position while the session runs, a time afterwards. 0: none is planned."""
+    retries: int = 0
+    ends: Sequence[int] = ()
+    """After its end: the positions at which its chains end."""
+    missing_ends: list[int] = field(default_factory=list[int])
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether all blocks of an ended session are stored or queued."""
+        return not self.missing_ends and self.written + BLOCK_TOKENS > len(self.names.tokens)
+
+    def refuse(self) -> None:
+        self.is_refused = True
+
+    def start_again(self) -> None:
+        self.written, self.missing_ends, self.is_refused, self.retry_at = 0, list(self.ends), False, 0.0
+
+
+class BlockWriter:
+    """Writes the blocks of one stage's sessions. Only the engine thread calls it."""
+
+    def __init__(self, stage: PipelineStage, disk: DiskCache, queue: BlockQueue) -> None:
+        self._stage, self._disk, self._queue = stage, disk, queue
+        self._running: dict[int, _Progress] = {}
+        self._ended: deque[_Progress] = deque(maxlen=_MOST_ENDED)
+        """Until all their blocks are stored."""
+        self._postponed: _Progress | None = None
+        """The latest ended session, with its skipped states as `ends`."""
+
+    @property
+    def is_writing(self) -> bool:
+        return not self._queue.is_empty
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether some ended session may not be stored yet."""
+        return bool(self._ended or self._postponed)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether something could be lost if the process ended now. Any thread may ask."""
+        return bool(self._running) or self.has_ended or self.is_writing
+
+    # --- running sessions -----------------------------------------------------------------------
+
+    def before_forward(self, control: StepControl) -> None:
+        """The step is about to be computed. With speculative decoding, only now are the states free of draft tokens."""
+        if control.saves_states and control.has_draft_tokens:
+            self._write_row(control, *control.rows[0], most_blocks=1)
+
+    def after_step(self, control: StepControl) -> None:
+        """The step's results are sent."""
+        if control.started:
+            self._begin(control)
+        has_copied = False
+        for number, position, count in control.rows:
+            completed = 0 if control.recalls else (position + count) // BLOCK_TOKENS - position // BLOCK_TOKENS
+            has_copied |= self._write_row(control, number, position, count, completed + (not has_copied))
+        if self._ended and control.rows and not has_copied:
+            self._write_ended()
+
+    def _begin(self, control: StepControl) -> None:
+        sessions = self._stage.sessions
+        self._running = {number: each for number, each in self._running.items() if sessions.running(number)}
+        for start in control.started:
+            self._running.pop(start.number, None)  # of an earlier epoch
+            if (trace := sessions.running(start.number)) and trace.stores_cache:
+                self._progress_of(start.number, trace).prompt_tokens = start.prompt_tokens - start.emitted
+
+    def _progress_of(self, number: int, trace: Trace) -> _Progress:
+        """A session's progress, without what a truncation has outdated."""
+        progress = self._running.get(number)
+        if progress is None or progress.session_id != trace.session_id:
+            cleared_at = self._disk.store.cleared_at(self._disk.kind.model_id)
+            names = BlockNames(trace.tokens, trace.salt)
+            progress = self._running[number] = _Progress(trace.session_id, names, cleared_at)
+        unchanged = trace.written if progress.names.tokens is trace.tokens else 0  # a cache hit brings its own list
+        progress.names.tokens = trace.tokens
+        progress.names.cut(unchanged)
+        progress.written = min(progress.written, unchanged - unchanged % BLOCK_TOKENS)
+        trace.written = len(trace.tokens)
+        return progress
+
+    def _write_row(self, control: StepControl, number: int, position: int, count: int, most_blocks: int) -> bool:
+        """Returns whether it has copied anything."""
+        trace = self._stage.sessions.running(number)
+        if trace is None or not trace.stores_cache:
+            return False
+        progress, length = self._progress_of(number, trace), len(trace.tokens)
+        progress.drafts = range(position + 1, position + count) if control.has_draft_tokens else range(0)
+        verified = min(length, position + 1) if progress.drafts else length
+        is_skipped = control.recalls or progress.drafts or number in control.skips_states
+        if is_planned := length == position + count and length in trace.wanted_snapshots and not is_skipped:
+            progress.planned.add(length)
+        if progress.is_refused:
+            progress.retry_at = progress.retry_at or length + RETRY_TOKENS
+            if length < progress.retry_at:
+                return False
+            progress.start_again()
+        is_rolling = number in control.saves_states and length == saved_position(control, position, count)
+        saves_state = self._stage.needs_snapshots and length > 0 and (is_planned or is_rolling)
+        if not (saves_state or progress.written + BLOCK_TOKENS <= verified) or not self._may_write(progress):
+            return False
+        export = partial(self._export, number, length)
+        copied = self._write_full(progress, export, verified, most_blocks)
+        if saves_state:
+            self._write_end(progress, export, length, "" if is_planned else trace.session_id)
+        return saves_state or copied > 0
+
+    # --- ended sessions -------------------------------------------------------------------------
+
+    def ended(
+        self,
+        traces: Mapping[int, Trace],
+        caches: Mapping[int, SequenceCache],
+        forgotten: Collection[int] = (),
+        skipped: Collection[int] = (),
+    ) -> None:
+        """Sessions do not run any more. `caches` has the usable ones of their KV caches, which may be evicted next."""
+        for number, trace in traces.items():
+            if not trace.stores_cache:
+                continue
+            progress, length = self._progress_of(number, trace), len(trace.tokens)
+            del self._running[number]
+            if number in forgotten and length:  # its keys may not be numbers
+                snapshots = [progress.names.name(position, with_state=True) for position in trace.snapshots]
+                self._queue.drop([*progress.states, *snapshots, *reversed(progress.names.chain(length))])
+            elif number in caches and length and self._may_write(progress):
+                self._finish(progress, trace, caches[number], is_skipped=number in skipped)
+
+    def _finish(self, progress: _Progress, trace: Trace, cache: SequenceCache, *, is_skipped: bool) -> None:
+        length = end = len(trace.tokens)
+        if self._stage.needs_snapshots:
+            named = partial(progress.names.name, with_state=True)
+            earlier = [at for at in trace.snapshots if at in progress.planned or self._queue.has(named(at))]
+        else:
+            end = progress.drafts.start if progress.drafts and length == progress.drafts.stop else length
+            earlier = [progress.prompt_tokens - _TEMPLATE_TAIL_TOKENS]
+        progress.names.tokens = trace.tokens[:end]  # the next session changes the trace's list
+        last = [] if is_skipped else [end]
+        progress.ends = [*last, *(position for position in earlier if 0 < position < end)]
+        progress.missing_ends, progress.retry_at = list(progress.ends), 0.0
+        if progress.is_refused:
+            progress.start_again()
+        export = partial(self._export, cache, length)
+        self._write_full(progress, export, end, most_blocks=2)
+        for position in last if self._stage.needs_snapshots else progress.ends:
+            if self._write_end(progress, export, position):
+                progress.missing_ends.remove(position)
+        self._ended.append(progress)
+        later = [at for at in (end, *list(trace.snapshots)[:LASTING_SNAPSHOTS]) if at not in progress.ends]
+        names = BlockNames(progress.names.tokens, trace.salt)
+        self._postponed = replace(progress, names=names, ends=later) if later else None
+
+    def queue_postponed(self) -> None:
+        """Write the skipped states of the latest session after all."""
+        if self._postponed:
+            self._postponed.start_again()
+            self._ended.append(self._postponed)
+            self._postponed = None
+
+    def catch_up(self, now: float) -> bool:
+        """The runner is idle: copy a missing block of an ended session. False if there is none, or the queue is full."""
+        if postponed := self._postponed:
+            postponed.retry_at = postponed.retry_at or now + REST_SECONDS
+            if now >= postponed.retry_at:
+                self.queue_postponed()
+        for progress in [progress for progress in self._ended if progress.is_refused]:
+            if progress.retries == len(RETRY_SECONDS):
+                self._ended.remove(progress)
+            elif not progress.retry_at:
+                progress.retry_at = now + RETRY_SECONDS[progress.retries]
+            elif now >= progress.retry_at:
+                progress.retries += 1
+                progress.start_again()
+        return self._write_ended()
+
+    def flush(self, timeout_seconds: float) -> bool:
+        """Write all that is missing of ended sessions, and wait for the disk. False if that takes longer."""
+        deadline = time.monotonic() + timeout_seconds
+        self.queue_postponed()
+        while (left := deadline - time.monotonic()) > 0:
+            was_writing = self.is_writing
+            if not self._write_ended():
+                if not was_writing:
+                    return True
+                self._queue.wait(left)
+        return False
+
+    def _write_ended(self) -> bool:
+        """Go on with the latest session that misses blocks. False if there is none, or the queue is full."""
+        for progress in reversed(list(self._ended)):
+            if progress.is_refused:
+                continue
+            if not progress.is_queued:
+                return self._write_from_prefix_cache(progress)
+            if self._queue.is_empty and not progress.is_refused:  # in this order: the other thread may just have set it
+                self._ended.remove(progress)
+        return False
+
+    def _write_from_prefix_cache(self, progress: _Progress) -> bool:
+        lacks_full = progress.written + BLOCK_TOKENS <= len(progress.names.tokens)
+        if not self._queue.has_room(with_state=self._stage.needs_snapshots and not lacks_full):
+            return False
+        tokens = list(progress.names.tokens)
+        sources = [(shared_length(kept.tokens, tokens), kept) for kept in self._stage.sessions.entries]
+        export = partial(self._export_kept, sources)
+        if not self._may_write(progress):
+            self._ended.remove(progress)
+        elif not lacks_full:
+            self._write_end(progress, export, progress.missing_ends.pop(0))
+        elif not self._write_full(progress, export, len(tokens), most_blocks=1):
+            # All were stored, or memory has no more of them.
+            progress.names.tokens = tokens[: progress.written + BLOCK_TOKENS - 1]
+            progress.ends = [end for end in progress.ends if end <= len(progress.names.tokens)]
+            progress.missing_ends = [end for end in progress.missing_ends if end in progress.ends]
+        return True
+
+    def _export_kept(
+        self, sources: Sequence[tuple[int, KeptCaches[Any]]], name: BlockName
+    ) -> Sequence[bytes | memoryview] | None:
+        """Export from any entry that has the block. Each comes with the number of tokens that it shares with the session."""
+        for kept in (kept for shared, kept in sources if shared >= name.end):
+            if not name.with_state or name.end == len(kept.tokens):
+                return self._export(kept.caches, len(kept.tokens), name)
+            if name.end in kept.snapshots:
+                cache = kept.caches.copy()
+                kept.snapshots[name.end].restore(cache)
+                return self._export(cache, name.end, name)
+        return None
+
+    # --- blocks ---------------------------------------------------------------------------------
+
+    def _may_write(self, progress: _Progress) -> bool:
+        store = self._disk.store
+        if store.limits.enabled and store.cleared_at(self._disk.kind.model_id) == progress.cleared_at:
+            return True
+        progress.refuse()
+        return False
+
+    def _write_full(self, progress: _Progress, export: _Export, length: int, most_blocks: int) -> int:
+        """Go on with the full blocks up to `length`. Returns how many it has copied."""
+        copied = 0
+        stored: list[BlockName] = []
+        disk, known = self._disk, set[int]()
+        if not progress.written and length > _LONG_PREFIX_TOKENS:
+            known = set(disk.store.ends(disk.kind, disk.layers, progress.names, with_state=False))
+        while progress.written + BLOCK_TOKENS <= length and not progress.is_refused:
+            name = progress.names.name(progress.written + BLOCK_TOKENS)
+            if name.end in known or self._queue.has(name):
+                stored.append(name)
+            elif copied < most_blocks and self._copy(progress, export, name):
+                copied += 1
+            else:
+                break
+            progress.written = name.end
+        self._queue.touch(stored)
+        return copied
+
+    def _write_end(self, progress: _Progress, export: _Export, end: int, series: str = "") -> bool:
+        """Write the last block of a chain. Returns whether it is stored or queued."""
+        if progress.written < block_start(end):  # a full store would refuse it without its parent
+            return False
+        name = progress.names.name(end, with_state=self._stage.needs_snapshots)
+        if self._queue.has(name):
+            self._queue.touch([name])
+            return True
+        return self._copy(progress, export, name, series)
+
+    def _copy(self, progress: _Progress, export: _Export, name: BlockName, series: str = "") -> bool:
+        if not self._queue.has_room(with_state=name.with_state) or (payloads := export(name)) is None:
+            return False
+        block = KvBlock(self._disk.kind, name, self._disk.layers.start, payloads, series)
+        self._queue.put(block, progress.cleared_at, progress.refuse)
+        if name.with_state:
+            progress.states.append(name)
+        return True
+
+    def _export(self, source: Any, length: int, name: BlockName) -> Sequence[bytes | memoryview] | None:
+        try:
+            return self._stage.export_block(source, length, name.end, with_state=name.with_state)
+        except (MemoryError, OutOfMemory):
+            return None

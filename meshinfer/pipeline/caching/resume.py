@@ -1,0 +1,251 @@
+"""Plans how a session continues from what the stages have, so that only what is missing is computed. Pure.
+`pipeline.scheduling.scheduler` carries the plan out.
+
+Each stage reports up to which position its caches are valid and whether it can replay the outputs that it sent to the
+next stage. A stage that misses positions needs the outputs of the stage before it. That stage replays them; if it did
+not keep them, it cuts its caches back, or restores a snapshot, and computes them again. This continues up to the first stage,
+which needs token ids.
+
+Example: the second of three stages was lost after 900 tokens, in the middle of a step.
+
+    position      0 ······························· 899   900
+    seat 0        replay                            replay      (its caches were valid for 901 tokens)
+    seat 1, new   compute                           compute
+    seat 2        skip                              skip
+
+Once every stage stands at the same position, the remaining tokens are an ordinary prompt, which is prefilled. A
+stage may already hold the last token too, as seat 0 does here, and may be unable to cut it off (a sliding window that
+has wrapped, a recurrent state). Then all stages catch up with it: the last step runs that token and samples the next.
+
+Before that, stages may restore a position from their disks (`plan_restoring`). They then report again, and the plan is made from
+what they really have. So a block that is damaged or gone only changes the plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS
+from meshinfer.pipeline.scheduling.batching import CacheHandle
+from meshinfer.pipeline.vision.image_positions import indivisible
+from meshinfer.wire.images import PromptImage
+from meshinfer.wire.steps import DiskRestore, Kept, Part, Stored
+
+MOST_RESTORES = 8
+"""Rounds of reading for one session. Each further one follows a block that could not be used."""
+LEAST_READ_SECONDS = 10.0
+MOST_READ_SECONDS = 240.0
+"""A stage may read for as long as computing would take, within these limits. An origin waits 600 s for progress."""
+_UNKNOWN_TOKEN_SECONDS = 1e-3
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeStep:
+    """One step that resumes a session: its tokens `[start, end)` and what each stage does with them."""
+
+    start: int
+    end: int
+    parts: tuple[Part, ...]
+    samples: bool = False
+    """The step runs the session's last token and samples the next one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePlan:
+    """All steps that resume one session."""
+
+    steps: tuple[ResumeStep, ...]
+    position: int
+    """Tokens that every stage holds after these steps."""
+
+
+def plan_resuming(
+    kept: Sequence[Kept],
+    stages: int,
+    tokens: int,
+    chunk_tokens: int,
+    least: int = 0,
+    images: Sequence[PromptImage] = (),
+) -> ResumePlan:
+    """The steps with the least computation after which all stages hold the same number of tokens.
+
+    Args:
+        kept: what each stage reported.
+        stages: number of stages.
+        tokens: number of the session's tokens. The last stage always computes the last one, for its logits.
+        chunk_tokens: most tokens of one step.
+        least: all stages must hold at least that many tokens.
+        images: of the session. A step is extended to the end of a bidirectional run; no stage reports a position within one.
+
+    Raises:
+        ProtocolError: the reports contradict the session or the number of stages.
+    """
+    _check(kept, stages, tokens)
+    starts = [_for_logits(kept[-1], tokens)]
+    for stage in reversed(kept[:-1]):
+        starts.insert(0, _for_outputs(_without_last(stage, tokens), starts[0]))
+    # A stage restores a snapshot only with a step that it computes.
+    restored = (start + 1 for start, stage in zip(starts, kept, strict=True) if 0 < start < stage.lowest)
+    position = indivisible(images, max(*starts, *restored, least)).stop
+    edges = {*starts, position, *(indivisible(images, at).stop for at in range(min(starts), position, chunk_tokens))}
+    if position == tokens:
+        edges.add(tokens - 1)
+    steps = (ResumeStep(a, b, _parts(starts, a), samples=b == tokens) for a, b in pairwise(sorted(edges)))
+    return ResumePlan(tuple(steps), position)
+
+
+def plan_restoring(kept: Sequence[Kept], stages: int, tokens: int) -> tuple[int, ...]:
+    """The position that each stage restores from its disk, or 0, so that reading and computing take the least time in all.
+
+    A restored stage has no outputs to replay. So it must not pass the position from which the next stage computes.
+    See `plan_resuming` for arguments and errors.
+    """
+    _check(kept, stages, tokens)
+    # The fastest choice for the later stages, by the position from which they need the outputs of this one.
+    best: dict[int, tuple[float, tuple[int, ...]]] = {tokens - 1: (0.0, ())}
+    for index, stage in enumerate(reversed(kept)):
+        later, best = best, {}
+        for wanted, (seconds, positions) in later.items():
+            in_memory = _for_outputs(_without_last(stage, tokens), wanted) if index else _for_logits(stage, tokens)
+            choices = [(in_memory, 0, 0.0)]
+            for position, read_seconds in _restorable(stage.stored, wanted) if stage.stored else ():
+                if position >= in_memory + LEAST_SHARED_TOKENS:
+                    choices.append((position, position, read_seconds))
+            for start, restored, read_seconds in choices:
+                choice = seconds + read_seconds + _compute_seconds(stage, tokens - start), (restored, *positions)
+                best[start] = min(choice, best.get(start, choice))
+    return min(best.values())[1]
+
+
+def _check(kept: Sequence[Kept], stages: int, tokens: int) -> None:
+    def is_possible(stage: Kept) -> bool:
+        stored = (0, *(stage.stored.positions if stage.stored else ()), tokens)
+        in_memory = max((stage.lowest, *stage.snapshots)) <= stage.position <= tokens
+        return in_memory and all(a < b for a, b in pairwise(stored))
+
+    if len(kept) != stages or not all(map(is_possible, kept)):
+        raise ProtocolError(f"{kept} of a session", expected=f"{stages} stages with positions up to {tokens}")
+
+
+def _restorable(stored: Stored, wanted: int) -> list[tuple[int, float]]:
+    """Positions up to `wanted`, each with the time to restore it."""
+    last = stored.positions[-1]
+    positions = [min(wanted, last)] if stored.is_truncatable else stored.positions
+    return [(position, stored.seconds * position / last) for position in positions if position <= wanted]
+
+
+def _compute_seconds(stage: Kept, tokens: int) -> float:
+    return tokens * (stage.token_seconds or _UNKNOWN_TOKEN_SECONDS)
+
+
+def _without_last(stage: Kept, tokens: int) -> Kept:
+    """Without the last token, if the stage can cut it off: sessions join the batch before their last token."""
+    return replace(stage, position=min(stage.position, tokens - 1)) if stage.lowest < tokens else stage
+
+
+def _for_logits(last: Kept, tokens: int) -> int:
+    """First position that the last stage computes, so that it gives the logits of the last token."""
+    return last.position if last.position < tokens else _back_to(last, tokens - 1)
+
+
+def _back_to(stage: Kept, wanted: int) -> int:
+    """The latest position, up to `wanted`, to which a stage can go back."""
+    if wanted >= stage.lowest:
+        return wanted
+    return max((position for position in stage.snapshots if position <= wanted), default=0)
+
+
+def _for_outputs(stage: Kept, wanted: int) -> int:
+    """First position that a stage computes, if the next one needs its outputs from `wanted` on."""
+    if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
+        return stage.position
+    return _back_to(stage, wanted)
+
+
+def _parts(starts: Sequence[int], position: int) -> tuple[Part, ...]:
+    computes = [position >= start for start in starts]
+    return tuple(
+        "compute" if own else "replay" if after else "skip"
+        for own, after in zip(computes, (*computes[1:], False), strict=True)
+    )
+
+
+@dataclass(slots=True)
+class ResumedSession:
+    """A session that is being resumed and has not joined a micro-batch yet."""
+
+    cache: CacheHandle
+    """The cache, on every stage, on which its steps run."""
+    is_recalled: bool = False
+    """The stages were asked what they kept, and have created the cache."""
+    plan: ResumePlan | None = None
+    """None until the stages have reported what they kept."""
+    sent_steps: int = 0
+    """Steps of the plan that were sent."""
+    next_token: int | None = None
+    """The token that the plan's last step sampled, if it samples and has been answered."""
+    sent_tokens: int = 0
+    """Tokens of the plan's next step that were sent as shorter steps."""
+    restore: DiskRestore | None = None
+    """What the stages are to read before there is a plan, until that is sent."""
+    images: Sequence[PromptImage] = ()
+    _kept: Sequence[Kept] = ()
+    _restores: int = 0
+
+    def recalled(self, session: int, kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: int) -> None:
+        """Take the reports of all stages, and set `restore` or `plan`. See `plan_resuming`."""
+        self._kept, positions = kept, plan_restoring(kept, stages, tokens)
+        if any(positions) and self._restores < MOST_RESTORES:
+            self._restores += 1
+            seconds = sum(map(_compute_seconds, kept, positions))
+            self.restore = DiskRestore(session, positions, min(max(seconds, LEAST_READ_SECONDS), MOST_READ_SECONDS))
+        else:
+            self.plan = plan_resuming(kept, stages, tokens, chunk_tokens, images=self.images)
+
+    def restored(self, restore: DiskRestore, reports: Sequence[Kept], tokens: int, chunk_tokens: int) -> None:
+        """As `recalled`, with new reports of the stages that have read."""
+        readers = [index for index, position in enumerate(restore.positions) if position]
+        if len(reports) != len(readers):
+            raise ProtocolError(f"{len(reports)} reports", expected=f"one from each of the stages {readers}")
+        changed = dict(zip(readers, reports, strict=True))
+        kept = [changed.get(index, stage) for index, stage in enumerate(self._kept)]
+        self.recalled(restore.session, kept, len(kept), tokens, chunk_tokens)
+
+    @property
+    def has_step(self) -> bool:
+        """Whether a step of it can be sent now."""
+        return not self.is_recalled or self.restore is not None or self.next_step is not None
+
+    @property
+    def next_step(self) -> ResumeStep | None:
+        """What is left of the plan's next step; None if there is none."""
+        if self.plan is None or self.sent_steps == len(self.plan.steps):
+            return None
+        step = self.plan.steps[self.sent_steps]
+        return replace(step, start=step.start + self.sent_tokens)
+
+    @property
+    def computes_from(self) -> int | None:
+        """Where the plan's next step begins, if the first stage computes it."""
+        return step.start if (step := self.next_step) and step.parts[0] == "compute" else None
+
+    def take_step(self, most_tokens: int) -> ResumeStep:
+        """Count `next_step` as sent, or its first `most_tokens` tokens. A step that samples has only one."""
+        step = self.next_step
+        assert step is not None
+        if step.start + most_tokens < step.end:
+            self.sent_tokens += most_tokens
+            return replace(step, end=step.start + most_tokens)
+        self.sent_steps, self.sent_tokens = self.sent_steps + 1, 0
+        return step
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether its next step can be sent: every answer that it depends on has arrived."""
+        if self.plan is None:
+            return False
+        sampled = self.sent_steps == len(self.plan.steps) > 0 and self.plan.steps[-1].samples
+        return not sampled or self.next_token is not None

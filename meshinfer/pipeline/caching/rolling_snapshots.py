@@ -1,0 +1,101 @@
+"""Decides which snapshots the stages write to disk. Pure.
+
+States are large, so computation pays for them: a snapshot's *price* is its size divided by `BYTES_PER_SECOND`. All sessions share
+that budget, and idle time adds nothing to it.
+
+| snapshot | is written |
+|---|---|
+| at the end of the prompt or of the system prompt | unless the budget is overdrawn by more than its price |
+| at another planned position, or at the session's end | if the session has run for its price since the last planned one |
+| *rolling*: after a full block, for a failover or a node's restart | if it has run for its price since the last one of any kind |
+
+The first stage decides, and names the sessions in the step. So all stages save the same positions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from meshinfer.caches.blocks import BLOCK_TOKENS, block_start
+from meshinfer.engine.interface import CacheSize
+from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.steps import StepControl
+
+BYTES_PER_SECOND = 4e6
+"""For all stages together, because one disk may have replicas of all: 14 GB in a busy hour, or a 150 MB state every 38 s.
+Raising it wears out SSDs; lowering it lengthens a failover."""
+_BURST_SECONDS = 1.0
+"""So much of the budget may be spent in advance, so that the small states of a batch are saved together."""
+
+
+def saved_position(control: StepControl, position: int, count: int) -> int:
+    """Where a row's state is saved: after the step, but before one with draft tokens, which may be rejected."""
+    return position if control.has_draft_tokens else position + count
+
+
+@dataclass(slots=True)
+class _Session:
+    planned: Sequence[int]
+    """As `SessionStart.snapshots`."""
+    saved_at: float
+    """The busy time of its latest snapshot, or of its start."""
+    kept_at: float
+    """The same without rolling snapshots, which later ones replace."""
+    saved: int = 0
+    """The position of its latest snapshot."""
+    position: int = 0
+
+
+class RollingSnapshots:
+    """The budget of an instance's snapshots on disk, at its first stage."""
+
+    def __init__(self, placement: Placement) -> None:
+        first = placement.seats[0]
+        self._all_stages = placement.layer_count * first.ranks / first.layers
+        """Their size in relation to the first seat."""
+        self._sessions: dict[int, _Session] = {}
+        """Those that may be stored."""
+        self._busy_seconds = self._marked_at = 0.0
+        self._paid_at = 0.0
+        """The busy time at which the budget has covered all snapshots so far."""
+
+    def mark(self, control: StepControl, sizes: Sequence[CacheSize], now: float) -> StepControl:
+        """The next step with its `saves_states` and `skips_states`. `sizes` describes the first stage's layers."""
+        sessions = self._sessions
+        self._busy_seconds += now - self._marked_at if sessions else 0.0
+        self._marked_at, busy = now, self._busy_seconds
+        ended = {number: sessions.pop(number) for number in control.ended if number in sessions}
+        skipped = [number for number, each in ended.items() if not self._pay(each, sizes, each.kept_at)]
+        sessions |= {each.number: _Session(each.snapshots, busy, busy) for each in control.started if each.stores_cache}
+        rows = [row for row in control.rows if row[0] in sessions and not control.recalls]
+        rolling: list[int] = []
+        for number, *row in sorted(rows, key=lambda row: sessions[row[0]].saved_at):  # the most to lose first
+            session = sessions[number]
+            end = session.position = saved_position(control, *row)
+            if end in session.planned and not control.has_draft_tokens:
+                if self._pay(session, sizes, None if end in session.planned[:LASTING_SNAPSHOTS] else session.kept_at):
+                    session.kept_at = busy
+                else:
+                    skipped.append(number)
+            elif end // BLOCK_TOKENS > session.saved // BLOCK_TOKENS and self._pay(session, sizes, session.saved_at):
+                rolling.append(number)
+        if not (rolling or skipped):
+            return control
+        return replace(control, saves_states=tuple(rolling), skips_states=tuple(skipped))
+
+    def _pay(self, session: _Session, sizes: Sequence[CacheSize], since: float | None) -> bool:
+        """Charge a snapshot if the time `since` is worth it and the budget allows it. Without `since`, it may overdraw."""
+        end = session.position
+        last_block = end - block_start(max(1, end))  # it is written again with the state
+        size_bytes = sum(
+            each.state_bytes + each.token_bytes * min(each.window_tokens or last_block, end) for each in sizes
+        )
+        price, busy = size_bytes * self._all_stages / BYTES_PER_SECOND, self._busy_seconds
+        due_at = self._paid_at - price if since is None else max(self._paid_at, since + price)
+        if due_at > busy + _BURST_SECONDS:
+            return False
+        self._paid_at = max(self._paid_at + price, busy)
+        session.saved, session.saved_at = session.position, busy
+        return True

@@ -1,0 +1,225 @@
+"""One open channel of a runner: a reader thread, a writer thread, and a bounded outbox.
+
+The engine thread never waits for the network. `send` hands a small frame to the socket if that takes it at once, which
+saves the time to wake another thread; else it puts the frame into the outbox. A full outbox means that the peer has
+stopped reading; the channel then ends, because waiting would stall every other session. `on_end` is called exactly
+once, whatever ended the channel.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Literal
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.transport.arrivals import Arrival, Arrivals
+from meshinfer.transport.tls import SecureSocket
+from meshinfer.wire.frames import Frame, FrameKind, FrameReader, encode_frame
+from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.records import RUNNER_RECORDS, RunnerRecord
+
+OUTBOX_FRAMES: dict[ChannelRole, int] = {
+    # There are at most 32 micro-batches (`planning.costs.cost.IN_FLIGHT`): 64 waiting frames mean a bug or a stalled peer.
+    "activations": 64,
+    "samples": 64,
+    # A token takes some 150 bytes: an origin that is 4096 tokens behind has stopped reading.
+    "origin": 4096,
+    "sums": 1,  # unused: `pipeline.connections.all_reduce` sends and receives by itself
+}
+JOIN_BYTES = 64 * 1024
+"""Frames up to this size are joined and sent in one call: copying 64 KiB takes 5 µs, one more TLS record and packet
+takes 20 µs."""
+RECORD_BYTES = 16 * 1024
+"""Most data of a TLS record, and so of one read."""
+
+LARGE_FRAME_BYTES = 256 * 1024
+"""Smallest frame whose transfer time says something about the link: 16 TLS records, 20 ms at 100 Mbit/s."""
+ARRIVALS_APART_SECONDS = 1.0
+"""Least time between two calls of `on_arrival`."""
+
+INCOMING: dict[tuple[ChannelRole, bool], tuple[FrameKind, ...]] = {
+    ("activations", False): (FrameKind.STEP, FrameKind.RING),
+    ("samples", False): (FrameKind.ANSWER,),
+    ("origin", False): (FrameKind.RECORD,),
+}
+"""Accepted frame kinds, by role and by whether this side dialled. Between seats only the dialling side sends."""
+
+
+class Channel:
+    """One open channel.
+
+    Args:
+        role: purpose of the channel.
+        seat: the peer's seat; −1 for an origin.
+        peer: fingerprint of the peer's certificate.
+        dialled: whether this side dialled.
+    """
+
+    def __init__(self, role: ChannelRole, seat: int, peer: str, secure: SecureSocket, *, dialled: bool) -> None:
+        self.role: ChannelRole = role
+        self.seat = seat
+        self.peer = peer
+        self.dialled = dialled
+        self._secure = secure
+        self._outbox: queue.Queue[Frame | Literal["rest"] | None] = queue.Queue(OUTBOX_FRAMES[role])
+        """None ends the writer thread; "rest" stands for `_rest`."""
+        self._writing = threading.Lock()
+        """Held while a frame is written to the socket."""
+        self._rest = memoryview(b"")
+        """What the socket did not take of a frame that `send` wrote."""
+        self._lock = threading.Lock()
+        self._threads = 0
+        """Threads that may still use the socket; the last one closes it."""
+        self._end_reason = ""
+        """Why the channel has ended; empty while it works."""
+        self._finish_reason = ""
+        """Why the channel will end once the outbox is sent; empty until `finish` is called."""
+        self._on_end: Callable[[str], None] = lambda _reason: None
+
+    @property
+    def secure(self) -> SecureSocket:
+        """The connection, for a user who does not call `start`."""
+        return self._secure
+
+    @property
+    def is_open(self) -> bool:
+        return not (self._end_reason or self._finish_reason)
+
+    def start(
+        self,
+        max_payload_bytes: int,
+        deliver: Callable[[Frame], None],
+        on_end: Callable[[str], None],
+        on_arrival: Callable[[Arrival], None] | None = None,
+    ) -> None:
+        """Start the reader and the writer thread.
+
+        Args:
+            max_payload_bytes: limit for the tensors of one incoming frame.
+            deliver: called on the reader thread with each frame; nothing more is read until it returns.
+            on_end: called once, on any thread, with the reason.
+            on_arrival: called on the reader thread with the timing of a large frame, if that says something about the
+                link; at most once a second.
+        """
+        self._on_end = on_end
+        reader = FrameReader(INCOMING.get((self.role, self.dialled), ()), max_payload_bytes)
+        self._threads = 2
+        for name, work in (("reads", lambda: self._read(reader, deliver, on_arrival)), ("writes", self._write)):
+            threading.Thread(target=self._run_until_end, args=(work,), name=f"{self.role} {name}", daemon=True).start()
+
+    def send(self, frame: Frame) -> bool:
+        """Queue `frame` for sending. False if the channel has ended, or ends now because the peer reads too slowly."""
+        if not self.is_open:
+            return False
+        try:
+            if self._send_now(frame):
+                return True
+            self._outbox.put_nowait(frame)
+        except queue.Full:
+            self.end(f"the peer is {self._outbox.maxsize} frames behind")
+            return False
+        except (OSError, ValueError) as error:  # ValueError: another thread has closed the socket
+            self.end(str(error) or type(error).__name__)
+            return False
+        return True
+
+    def _send_now(self, frame: Frame) -> bool:
+        """Write a small frame on this thread. False if it is large, or if another one has to be written first."""
+        size = len(frame.control) + sum(tensor.data.nbytes for tensor in frame.tensors)
+        if not self._threads or size > JOIN_BYTES or not self._writing.acquire(blocking=False):
+            return False
+        try:
+            if self._outbox.unfinished_tasks:
+                return False
+            data = memoryview(b"".join(encode_frame(frame)))
+            self._rest = data[self._secure.send_now(data) :]
+            if self._rest:
+                self._outbox.put_nowait("rest")
+            return True
+        finally:
+            self._writing.release()
+
+    def finish(self, reason: str) -> None:
+        """Close the channel once the outbox is sent, so that the peer gets the last records; `end` may cut them off."""
+        self._finish_reason = reason
+        try:
+            self._outbox.put_nowait(None)
+        except queue.Full:
+            self.end(reason)
+
+    def end(self, reason: str) -> None:
+        """Close the channel at once. The peer sees the socket close and learns no reason."""
+        with self._lock:
+            if self._end_reason:
+                return
+            self._end_reason = reason or "closed"
+        self._secure.shut_down()
+        with contextlib.suppress(queue.Full):  # a writer with a full outbox fails at its next frame instead
+            self._outbox.put_nowait(None)
+        self._on_end(self._end_reason)
+
+    def _run_until_end(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except (MeshinferError, OSError, ValueError) as error:  # ValueError: another thread has closed the socket
+            self.end(str(error) or type(error).__name__)
+        except BaseException as error:  # a bug: end the channel all the same, or others wait for its frames
+            self.end(f"a thread of this channel failed: {error!r}")
+            raise
+        else:
+            self.end(self._finish_reason or "the peer closed the channel")
+        finally:
+            with self._lock:
+                self._threads -= 1
+                if self._threads == 0:
+                    self._secure.close()
+
+    def _read(
+        self, reader: FrameReader, deliver: Callable[[Frame], None], on_arrival: Callable[[Arrival], None] | None
+    ) -> None:
+        arrivals, told_at = Arrivals(time.monotonic()), float("-inf")
+        record = memoryview(bytearray(RECORD_BYTES))
+        while True:
+            buffer = reader.buffer()
+            # A small frame comes in one record: it is read at once, not part by part.
+            is_direct = len(buffer) >= RECORD_BYTES
+            received = self._secure.recv_into(buffer if is_direct else record)
+            if received == 0:
+                return
+            now = time.monotonic()
+            read = 0
+            while read < received:
+                if is_direct:
+                    count = received
+                else:
+                    buffer = reader.buffer()
+                    count = min(len(buffer), received - read)
+                    buffer[:count] = record[read : read + count]
+                read += count
+                arrivals.came(count, now)
+                if (frame := reader.advance(count)) is not None:
+                    arrival = arrivals.end()
+                    if on_arrival and now - told_at >= ARRIVALS_APART_SECONDS and arrival.tells(LARGE_FRAME_BYTES):
+                        told_at = now
+                        on_arrival(arrival)
+                    deliver(frame)
+                    arrivals.ready(time.monotonic())
+
+    def _write(self) -> None:
+        while (frame := self._outbox.get()) is not None:
+            with self._writing:
+                pieces = [self._rest] if frame == "rest" else encode_frame(frame)
+                if sum(len(piece) for piece in pieces) <= JOIN_BYTES:
+                    pieces = [b"".join(pieces)]
+                for piece in pieces:
+                    self._secure.send_all(piece)
+            self._outbox.task_done()
+
+
+def send_record(origin: Channel, record: RunnerRecord) -> bool:
+    """Send a record to an origin. See `Channel.send`."""
+    return origin.send(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record)))

@@ -1,0 +1,147 @@
+"""The counters that a runner's heartbeats report. The engine thread writes them, the thread of the agent's connection sends them.
+
+So a heartbeat proves progress: if the engine thread hangs, its counters stand still while `busy_seconds` grows. Each field
+is written by one thread, without a lock; a heartbeat may mix values that are a moment apart.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields
+
+from meshinfer.pipeline.scheduling.step_timeout import ColdSteps, context_factor, paging_seconds
+from meshinfer.system.memory import peak_resident_bytes, resident_bytes
+from meshinfer.topology.speculation import SpeculationReport
+from meshinfer.wire.runner_control import Heartbeat
+
+_SMOOTHING = 0.1
+"""Weight of the newest step. The first ten weigh the same, because the very first takes many times as long."""
+
+
+@dataclass(slots=True)
+class RunnerCounters:
+    """Counters of one runner. Those that `Heartbeat` has, too, are described there."""
+
+    steps: int = 0
+    busy_since: float | None = None
+    """When the current step began (monotonic clock); None when idle."""
+    busy_tokens: int = 0
+    prompt_seconds: float = 0.0
+    """The first step is the warm-up, which the second replaces in any case."""
+    prompt_tokens: int = 0
+    sessions: int = 0
+    waiting: int = 0
+    active_bytes: int = 0
+    peak_engine_bytes: int = 0
+    cache_bytes: int = 0
+    step_seconds: float = 0.0
+    tokens: int = 0
+    recomputed_tokens: int = 0
+    kept_bytes: int = 0
+    micro_batches: int = 0
+    timer: Callable[[], float] = time.perf_counter
+    """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
+    computing_seconds: float = 0.0
+    clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
+    """The time in seconds. Simulations have a virtual one."""
+    cached_tokens: int = field(default=0, kw_only=True)
+    restoring_bytes: int = field(default=0, kw_only=True)
+    is_encoding: bool = field(default=False, kw_only=True)
+    has_computed_nan: bool = field(default=False, kw_only=True)
+    step_sessions: float = field(default=1.0, kw_only=True)
+    weight_bytes: int = field(default=0, kw_only=True)
+    speculation: SpeculationReport | None = field(default=None, kw_only=True)
+    _cold: ColdSteps = field(default_factory=ColdSteps, init=False)
+    _computing_since: float = 0.0
+    _busy_before_wait: float = 0.0
+    _decode_steps: int = 0
+    _prompt_steps: int = 0
+    _busy_context_tokens: int = 0
+    _decode_context_tokens: float = 0.0
+    _prompt_context_tokens: int = 0
+    """The tokens attended to by the current step, by those of `step_seconds`, and by that of `prompt_seconds`."""
+
+    def begin_step(self, tokens: int, context_tokens: int = 0) -> None:
+        """`tokens`: prompt tokens or draft tokens of the step; 0 for a step that only samples. It attends to `context_tokens`."""
+        self._busy_context_tokens = context_tokens
+        self._cold.begin(now := self.clock())
+        self.busy_tokens, self.busy_since = tokens, now
+        self._computing_since = self.timer()
+
+    def end_step(self, *, decode: bool, reads_all_weights: bool = True) -> None:
+        """The current step has passed this stage."""
+        assert self.busy_since is not None
+        seconds, computing = self.clock() - self.busy_since, self.timer() - self._computing_since
+        tokens = self.busy_tokens
+        self._cold.end(self.busy_since + seconds, counts=reads_all_weights)
+        self.be_idle()
+        self.steps += 1
+        if tokens:
+            self._prompt_steps += 1
+            if self._prompt_steps <= 2 or seconds > self.prompt_seconds:
+                self.prompt_seconds, self.prompt_tokens = seconds, tokens
+                self._prompt_context_tokens = self._busy_context_tokens
+        if decode:
+            self._decode_steps += 1
+            weight = max(_SMOOTHING, 1 / self._decode_steps)
+            self.step_seconds += weight * (seconds - self.step_seconds)
+            self.computing_seconds += weight * (computing - self.computing_seconds)
+            self.step_sessions += weight * (max(1, self.sessions) - self.step_sessions)
+            self._decode_context_tokens += weight * (self._busy_context_tokens - self._decode_context_tokens)
+
+    @contextmanager
+    def encoding(self) -> Generator[None]:
+        """A context for work of the vision encoder. Its time says nothing about steps."""
+        self.is_encoding = True
+        self.begin_step(0)
+        try:
+            yield
+        finally:
+            self.be_idle()
+            self.is_encoding = False
+
+    def wait(self) -> None:
+        """The current step waits for another node: this time does not count as busy."""
+        if self.busy_since is not None:
+            self._busy_before_wait, self.busy_since = self.busy_seconds, None
+
+    def go_on(self) -> None:
+        """The current step continues after a `wait`."""
+        self.busy_since = self.clock() - self._busy_before_wait
+
+    def be_idle(self) -> None:
+        """No step is running: it has ended, or its instance has."""
+        self.busy_since, self.busy_tokens, self.restoring_bytes = None, 0, 0
+
+    @property
+    def busy_seconds(self) -> float:
+        since = self.busy_since
+        return 0.0 if since is None else self.clock() - since
+
+    @property
+    def paging_seconds(self) -> float:
+        return paging_seconds(self.weight_bytes, self.cache_bytes + self.kept_bytes) if self._cold.left else 0.0
+
+    @property
+    def untimed_steps(self) -> int:
+        return max(0, self.steps - self._decode_steps)
+
+    @property
+    def decode_factor(self) -> float:
+        return context_factor(self._busy_context_tokens, self._decode_context_tokens)
+
+    @property
+    def prompt_factor(self) -> float:
+        return context_factor(self._busy_context_tokens, self._prompt_context_tokens)
+
+    def heartbeat(self) -> Heartbeat:
+        return self.heartbeat_with(resident_bytes(), peak_resident_bytes())
+
+    def heartbeat_with(self, resident_bytes: int, peak_process_bytes: int) -> Heartbeat:
+        own = {name: getattr(self, name) for name in _REPORTED}
+        return Heartbeat(**own, resident_bytes=resident_bytes, peak_process_bytes=peak_process_bytes)
+
+
+_REPORTED = {each.name for each in fields(Heartbeat)} - {"resident_bytes", "peak_process_bytes"}

@@ -1,0 +1,115 @@
+"""The engine thread's mailbox: other threads put messages in, the engine thread takes them out.
+
+It has two queues, called lanes:
+
+    seats     steps and answers from neighbours, channels that opened or broke, messages from the agent
+    origins   records from origins, the end of their channels, and grammars that are ready for sessions
+
+They are separate because the first stage, in the middle of a step, must find the step's answer behind any number of
+waiting requests.
+
+Both lanes are bounded for frames: a reader thread that finds its lane full stops reading, and TCP slows the sender
+down. Messages that cannot wait, such as a channel's opening or end, are always accepted.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass
+
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.grammars import GrammarPrepared
+from meshinfer.wire.frames import Frame
+from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.runner_control import ClearCache, GiveWay, OriginGone, Rebind, StopRunner
+
+SEATS_LANE_FRAMES = 4
+"""About as many steps are in flight as keep all stages at work, so few ever wait here. Prefill activations are large:
+raising this takes memory."""
+ORIGINS_LANE_RECORDS = 256
+"""Enough for every origin to open and cancel a session. Each record may hold a whole prompt."""
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """A channel is open and not started yet; the engine thread starts it."""
+
+    channel: Channel
+
+
+@dataclass(frozen=True, slots=True)
+class Arrived:
+    channel: Channel
+    frame: Frame
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """A channel has ended, or could not be opened."""
+
+    role: ChannelRole
+    seat: int
+    reason: str
+    channel: Channel | None = None
+    unanswered: bool = False
+    """The seat was dialled and nothing came back."""
+
+
+Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GiveWay | StopRunner | GrammarPrepared
+
+
+class Mailbox:
+    """Filled by reader threads, emptied by the engine thread. Simulations have one thread, so theirs is not bounded."""
+
+    def __init__(self, *, is_bounded: bool = True) -> None:
+        self._is_bounded = is_bounded
+        self._changed = threading.Condition()
+        self._seats: deque[Mail] = deque()
+        self._origins: deque[Mail] = deque()
+
+    def news(self) -> list[Broken | Rebind]:
+        """Waiting messages that may make a step useless which is still running."""
+        with self._changed:
+            return [mail for mail in self._seats if isinstance(mail, Broken | Rebind)]
+
+    def put(self, mail: Mail) -> None:
+        """Add `mail`; a frame waits until its lane is not full."""
+        with self._changed:
+            # The end of an origin's channel must stay behind the records that it brought, and its opening must come
+            # before any step of its sessions. `OriginGone` is about the origin's present channel, so it must not fall
+            # behind the opening of the next one.
+            if _is_for_origins_lane(mail):
+                lane, limit = self._origins, ORIGINS_LANE_RECORDS
+            else:
+                lane, limit = self._seats, SEATS_LANE_FRAMES
+            if self._is_bounded and isinstance(mail, Arrived):
+                self._changed.wait_for(lambda: len(lane) < limit)
+            lane.append(mail)
+            self._changed.notify_all()
+
+    def take(self, timeout_seconds: float, *, seats_only: bool = False) -> Mail | None:
+        """The next message, the seats lane first; None if none comes in time."""
+        deadline = time.monotonic() + timeout_seconds
+        with self._changed:
+            while not self._seats and (seats_only or not self._origins):
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    return None
+                self._changed.wait(left)
+            mail = self._seats.popleft() if self._seats else self._origins.popleft()
+            self._changed.notify_all()
+            return mail
+
+
+def _is_for_origins_lane(mail: Mail) -> bool:
+    match mail:
+        case Opened() | Rebind() | OriginGone() | ClearCache() | GiveWay() | StopRunner():
+            return False
+        case GrammarPrepared():
+            return True
+        case Broken(role):
+            return role == "origin"
+        case Arrived(channel):
+            return channel.role == "origin"

@@ -1,0 +1,132 @@
+"""A seat's channels to the other seats of its instance, for one epoch.
+
+Steps and all-reduces can pass over a transport of the engine, such as MLX's ring. The TLS channels then set it up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.interface import EngineChannel, EngineHop
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.connections.mailbox import Broken, Mailbox
+from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.topology.placement import DIRECT
+from meshinfer.topology.seat_channels import is_ring_pipeline, seat_channels
+from meshinfer.wire.frames import Frame, FrameKind
+from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.runner_control import (
+    LoadSeat,
+    Rebind,
+)
+
+
+class Neighbours:
+    """The channels that a seat needs, and those of them that were opened."""
+
+    def __init__(self, load: LoadSeat, mailbox: Mailbox) -> None:
+        self._load, self._mailbox = load, mailbox
+        own = load.seat_index
+        self._needed: set[tuple[ChannelRole, int, bool]] = {
+            (each.role, each.target if own == each.source else each.source, own == each.source)
+            for each in seat_channels(load.placement)
+            if own in {each.source, each.target}
+        }
+        """Role, the other seat, and whether this side dials."""
+        self._opened: dict[tuple[ChannelRole, int, bool], Channel] = {}
+        self._group = sorted(key for key in self._needed if key[0] == "sums")
+        """To the other ranks of this seat's tensor group, or to all other stages of a pipeline over MLX's ring."""
+        self._engine_channel: EngineChannel | None = None
+        """If a transport of the engine connects the group."""
+        self._engine_hop: EngineHop | None = None
+        """If steps pass over that transport."""
+
+    def __contains__(self, channel: Channel) -> bool:
+        return channel in self._opened.values()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every needed channel has been opened; one may have broken since."""
+        return len(self._opened) == len(self._needed)
+
+    def add(self, channel: Channel) -> bool:
+        """Take a channel that was opened. False if the seat does not need it."""
+        key = channel.role, channel.seat, channel.dialled
+        if key not in self._needed or key in self._opened:
+            return False
+        self._opened[key] = channel
+        return True
+
+    def connect_group(
+        self, stepper: PipelineStage, progress: RunnerCounters, exchange: Callable[..., RankExchange]
+    ) -> None:
+        """Set up all-reduce and the engine's transport, if the placement has them. All channels must be open."""
+        if not self._group:
+            return
+        others = [self._opened[key] for key in self._group]
+        all_reduce = exchange(self._load.epoch, others, progress, self._check)
+        stepper.set_exchange(all_reduce.exchange)
+        if (kind := self._load.placement.channel) != DIRECT:
+            rank = sum(other.seat < self._load.seat_index for other in others)
+            self._engine_channel = stepper.open_channel(kind, rank, others, all_reduce, progress, self._check)
+            if is_ring_pipeline(self._load.placement):
+                self._engine_hop = self._engine_channel.pipeline_hop(stepper.max_payload_bytes)
+
+    def step(self) -> AbstractContextManager[None]:
+        """A context for computing a step. It raises PipelineBroken if a rank on the engine's transport is lost."""
+        return self._engine_channel.step() if self._engine_channel and not self._engine_hop else nullcontext()
+
+    def send_step(self, seats: Sequence[int], frame: Frame) -> None:
+        for seat in seats:
+            channel = self._opened["activations", seat, True]
+            if self._engine_hop:
+                self._engine_hop.send(channel, frame)
+            else:
+                channel.send(frame)
+
+    def send_answer(self, frame: Frame) -> None:
+        self._opened["samples", 0, True].send(frame)
+
+    def receive_step(self, frame: Frame) -> Frame:
+        """The step that `frame` contains, or that it announces on the engine's transport."""
+        if frame.kind != FrameKind.RING:
+            return frame
+        if self._engine_hop is None:
+            raise ProtocolError("a step over MLX's ring", expected="steps over this channel")
+        return self._engine_hop.receive(frame)
+
+    def end_of_epoch(self) -> Broken | Rebind | None:
+        """A waiting message that makes the current step useless."""
+        for mail in self._mailbox.news():
+            if isinstance(mail, Rebind):
+                return mail
+            if mail.role != "origin" and (mail.channel is None or mail.channel in self):
+                return mail
+        return None
+
+    def _check(self) -> None:
+        """Called while another rank is late in the middle of a step.
+
+        Raises:
+            PipelineBroken: the step is useless.
+        """
+        match self.end_of_epoch():
+            case Rebind(epoch=epoch):
+                raise PipelineBroken("sums", self._group[0][1], f"the instance goes on as epoch {epoch}")
+            case Broken(role, seat, reason, _, unanswered):
+                raise PipelineBroken(role, seat, reason, unanswered=unanswered)
+            case None:
+                pass
+
+    def close_channels(self, why: str) -> None:
+        for channel in self._opened.values():
+            channel.end(why)
+
+    def close_engine_channel(self, why: str) -> None:
+        if self._engine_channel:
+            self._engine_channel.close(why)

@@ -1,0 +1,313 @@
+"""Decides which sessions run at the first stage, and changes their phases.
+
+    waiting ──cache hit, or reopened──► resuming ──► prefilling ──► decoding
+       └────────────────otherwise───────────────────────┘
+
+A preempted session waits again. A session ends in any phase when it is cancelled or its origin is lost. One that `yields`
+ends when another one arrives.
+
+**Order.** Sessions are admitted first come, first served. After a repair they all reconnect at once, in any order, so
+sessions that already produced tokens go first: their clients have read part of the answer. If no slot is free, such a
+session preempts one that has produced no token yet, which then waits again. For a few seconds after a repair, new
+sessions also leave slots free for interrupted ones (`pipeline.caching.prefix_cache.HOLD_SECONDS`).
+A session whose prefix another one is computing waits for that, whatever their origins. The queue is in `pipeline.scheduling.waiting_sessions`.
+
+**One KV pool.** A session also waits until it fits into the pool (`planning.capacity.kv_pool`). Before a step that would overfill
+the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
+and it is resumed with the tokens that it has, as after a repair. Its origin only sees a pause.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.pipeline.caching.resume import ResumedSession
+from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.scheduling.batching import MicroBatches
+from meshinfer.pipeline.scheduling.fair_share import FairShare
+from meshinfer.pipeline.scheduling.pending_steps import PendingSteps
+from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession, WaitingSessions
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.vision.image_encoding import ImageEncoding
+from meshinfer.pipeline.vision.image_positions import hit_end
+from meshinfer.planning.capacity.kv_pool import KvPool, PoolClaim
+from meshinfer.wire.records import OpenSession, SessionFailed
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.steps import MAX_STARTED, SessionStart, StepControl
+
+log = logging.getLogger(__name__)
+
+LONG_PROMPT_TOKENS = 512
+"""A first stage that has joined in a repair asks the others about prompts of this length, even without a hit of its own. That takes
+one traversal of the pipeline: less than 1 % of their prefill."""
+_COMMON_TOKENS = 256
+"""The shortest common prefix that is worth waiting for. Its last block and snapshot are stored this many tokens later."""
+_YIELDED = "queue_full", "another session goes first"
+
+
+class SessionAdmission:
+    """The sessions of an instance. It adds each running one to `batches`, `shares` and `images`, and removes it again."""
+
+    def __init__(
+        self,
+        load: LoadSeat,
+        stepper: PipelineStage,
+        batches: MicroBatches,
+        shares: FairShare,
+        images: ImageEncoding,
+        pending: PendingSteps,
+    ) -> None:
+        self._stepper, self._pending = stepper, pending
+        self._batches, self._shares, self._images = batches, shares, images
+        self._pool = KvPool(load.placement.pool_tokens)
+        self._max_running = min(load.placement.concurrency, stepper.max_rows)
+        self._is_newcomer = len(load.placement.stages) > 1 and load.epoch > 1 and not stepper.sessions.kept
+        self.waiting = WaitingSessions(load, stepper.vocab_size, takes_images=stepper.vision is not None)
+        self.running: dict[int, ScheduledSession] = {}
+        """By number: the sessions in all other phases."""
+        self._numbers = 0
+        self._unsent_starts: list[SessionStart] = []
+        """Starts that no step has carried to the other stages yet."""
+        self._unsent_ends: list[int] = []
+        """Ends that no step has carried to the other stages yet."""
+        self._unsent_forgotten: list[int] = []
+        """Ended sessions whose KV cache is discarded."""
+
+    @property
+    def has_unsent_ends(self) -> bool:
+        """Whether sessions have ended whose KV caches are not in the prefix cache yet."""
+        return bool(self._unsent_ends)
+
+    def resuming(self) -> dict[int, ResumedSession]:
+        return {number: one.phase for number, one in self.running.items() if isinstance(one.phase, ResumedSession)}
+
+    def with_changes(self, control: StepControl) -> StepControl:
+        """The next step, with all starts, ends and cache operations since the step before."""
+        operations = self._batches.take_operations()
+        started, self._unsent_starts = tuple(self._unsent_starts), []
+        ended, self._unsent_ends = tuple(self._unsent_ends), []
+        forgotten, self._unsent_forgotten = tuple(self._unsent_forgotten), []
+        return replace(control, operations=operations, started=started, ended=ended, forgotten=forgotten)
+
+    # --- starts ---------------------------------------------------------------------------------
+
+    def open(self, record: OpenSession, channel: Channel) -> None:
+        """Queue a session for its origin, or tell the origin why it is refused."""
+        if refusal := self.waiting.refusal(record, self.running.values()):
+            send_record(channel, SessionFailed(record.session_id, *refusal))
+            return
+        others = (*self.waiting, *self.running.values())
+        if record.yields and others:
+            send_record(channel, SessionFailed(record.session_id, *_YIELDED))
+            return
+        for other in others:
+            if other.record.yields:
+                send_record(other.channel, SessionFailed(other.record.session_id, *_YIELDED))
+        self.end_where(lambda one: one.record.yields)
+        self._numbers += 1
+        has_begun = record.emitted > 0 or (record.resumed and self._is_kept(record))
+        age = 0 if has_begun else 1, self._numbers
+        leaders = {} if has_begun else self._leaders(record)
+        self.waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age, leaders=leaders))
+
+    def _leaders(self, own: OpenSession) -> dict[int, int]:
+        """The sessions that are about to store a prefix of this prompt which the prefix cache lacks."""
+        if not (own.shares_caches and self._stepper.reader):
+            return {}
+        prompts = {one.number: one.record for one in (*self.waiting, *self.running.values()) if not one.generated}
+        common = {
+            number: length
+            for number, other in prompts.items()
+            if other.shares_caches and other.stores_cache and other.cache_salt == own.cache_salt
+            if (length := shared_length(own.token_ids, other.token_ids)) >= _COMMON_TOKENS
+        }
+        cached = self._cached_length(own) if common else 0
+        return {number: length for number, length in common.items() if length >= cached + _COMMON_TOKENS}
+
+    def is_following(self, session: ScheduledSession) -> bool:
+        """Whether a session waits while another one computes the start of its prompt."""
+        return any(
+            (leader := self.running.get(number))
+            and not leader.generated
+            and leader.prefilled_tokens < length + _COMMON_TOKENS
+            for number, length in session.leaders.items()
+        )
+
+    def admit_waiting(self, now: float) -> bool:
+        """Admit the sessions that fit. False if a step has to carry the unsent ends first: a session may continue one."""
+        while self.waiting and len(self._unsent_starts) < MAX_STARTED:
+            if self._preempt_for_begun():
+                continue
+            if (session := self.next_admitted(now)) is None:
+                break
+            if self._unsent_ends:
+                return False
+            self.waiting.remove(session)
+            self._admit(session)
+        return True
+
+    def next_admitted(self, now: float) -> ScheduledSession | None:
+        """The waiting session that can be admitted now."""
+        if not self.waiting or len(self.running) >= self._max_running:
+            return None
+        kept = self._stepper.sessions
+        has_slot = len(self.running) + kept.places_held(now) < self._max_running
+        waiting = [one for one in self.waiting.in_order(self.running.values()) if has_slot or one.has_begun]
+        waiting = [one for one in waiting if not self.is_following(one)]
+        index = self._pool.next_admitted((one.claim() for one in waiting), self._claims(), kept.tokens_held(now))
+        return None if index is None else waiting[index]
+
+    def _admit(self, session: ScheduledSession) -> None:
+        record = session.record
+        self.running[session.number] = session
+        self._shares.add(session.number)
+        self._images.add(session)
+        cached = self._cached_length(record)
+        session.snapshots = self._snapshots_for(session, cached)
+        self._unsent_starts.append(
+            SessionStart(
+                number=session.number,
+                session_id=record.session_id,
+                origin=session.channel.peer,
+                prompt_tokens=len(record.token_ids),
+                emitted=record.emitted,
+                max_new_tokens=record.max_new_tokens,
+                stop_token_ids=record.stop_token_ids,
+                sampling=record.sampling,
+                resumed=record.resumed,
+                has_grammar=record.has_grammar,
+                snapshots=session.snapshots,
+                stores_cache=record.stores_cache and record.shares_caches,
+                images=record.images,
+                cache_salt=record.cache_salt,
+            )
+        )
+        others_may_have_it = self._is_newcomer and record.shares_caches and len(record.token_ids) >= LONG_PROMPT_TOKENS
+        if record.resumed or cached >= LEAST_SHARED_TOKENS or others_may_have_it:
+            session.phase = ResumedSession(self._batches.set_aside(), images=record.images)
+        else:
+            session.phase = "prefilling"
+            self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
+
+    def advance_phases(self) -> None:
+        """Let sessions prefill whose resume plans are carried out, and decode whose prompts are prefilled."""
+        for number, resuming in self.resuming().items():
+            if resuming.plan is None or resuming.next_step or not resuming.can_continue:
+                continue
+            session = self.running[number]
+            token_ids, speculates = (*session.record.token_ids, *session.generated), session.record.guesses
+            self._batches.insert(number, token_ids, resuming.cache, resuming.plan.position, guesses=speculates)
+            session.phase = "prefilling"
+        for number in self._batches.regroup():
+            self.running[number].phase = "decoding"
+
+    def _cached_length(self, record: OpenSession) -> int:
+        """The longest cache hit of this stage, in memory or on disk."""
+        if not record.shares_caches:
+            return 0
+        tokens, reader = record.token_ids, self._stepper.reader
+        stored = reader.positions(tokens, len(tokens) - 1, record.cache_salt) if reader else ()
+        return max((self._stepper.sessions.usable_length(tokens, record.cache_salt), *stored))
+
+    def _snapshots_for(self, session: ScheduledSession, cached: int) -> tuple[int, ...]:
+        record, kept = session.record, self._stepper.sessions
+        if not (self._stepper.needs_snapshots and record.shares_caches):
+            return ()
+        tokens = record.token_ids
+        held, shared = kept.snapshot_positions(tokens, record.cache_salt), kept.shared_length(tokens, record.cache_salt)
+        chosen = choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
+        return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
+
+    def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
+        """Whether this stage has a hit in memory that saves a session at `position` more time than a cache lookup takes."""
+        return (
+            self._stepper.sessions.usable_length(record.token_ids, record.cache_salt) >= position + LEAST_SHARED_TOKENS
+        )
+
+    # --- the KV pool ----------------------------------------------------------------------------
+
+    def free_tokens(self) -> int:
+        return self._pool.tokens - sum(self._held_tokens().values()) - self._batches.padding_tokens
+
+    def spare_tokens(self) -> int:
+        """How many tokens all padding together may take."""
+        return self._pool.spare_tokens(self._claims())
+
+    def make_room(self) -> bool:
+        """Give up some padding, or else preempt the youngest session. False if an answer has to come first."""
+        return self._batches.reduce_padding() or self._preempt(max(self.running.values(), key=lambda one: one.age))
+
+    def restart_overtaken(self) -> None:
+        """Restart prompts of which an ended session has computed more: a retry may arrive before the cancel."""
+        for number, positions in self._batches.prompts().items():
+            session = self.running[number]
+            if (
+                session.record.shares_caches
+                and not session.was_preempted
+                and self._is_kept(session.record, positions.start)
+            ):
+                self._preempt(session)
+
+    def _preempt_for_begun(self) -> bool:
+        """Preempt a younger session that has not begun, if it is in the way of one that has. Returns whether it did."""
+        if not next(iter(self.waiting)).has_begun:
+            return False
+        first = self.waiting.next(self.running.values())
+        young = {one.age: one for one in self.running.values() if not one.has_begun and one.age > first.age}
+        claim, running = first.claim(), self._claims()
+        if len(running) < self._max_running and self._pool.fits(claim, running):
+            return False
+        would_fit = self._pool.fits(claim, [one for one in running if one.age not in young])
+        return would_fit and any(self._preempt(young[age]) for age in sorted(young, reverse=True))
+
+    def _preempt(self, session: ScheduledSession) -> bool:
+        """Let a running session wait again. False if a token of it is in flight: its origin gets that token."""
+        if any(pending.control.samples and session.number in pending.sessions for pending in self._pending):
+            return False
+        log.info("session %d is preempted at %d tokens", session.number, session.claim().tokens)
+        self.end([session.number])
+        self._numbers += 1  # to the stages it is a new session
+        self.waiting.put_back(session.preempted(self._numbers))
+        return True
+
+    def _held_tokens(self) -> dict[int, int]:
+        """Tokens in the KV cache of each running session. While one is resumed, some stage may have all of them."""
+        resuming = {number: len(self.running[number].record.token_ids) for number in self.resuming()}
+        return self._batches.positions | resuming
+
+    def _claims(self) -> list[PoolClaim]:
+        return [self.running[number].claim(held) for number, held in self._held_tokens().items()]
+
+    # --- ends -----------------------------------------------------------------------------------
+
+    def fail_all(self, code: str, what: str) -> None:
+        """End every session and tell its origin."""
+        for session in (*self.waiting, *self.running.values()):
+            send_record(session.channel, SessionFailed(session.record.session_id, code, what))
+            self._images.remove(session.number)
+        self.waiting.clear()
+        self.running.clear()
+
+    def end_where(self, matches: Callable[[ScheduledSession], bool]) -> None:
+        self.waiting.remove_where(matches)
+        self.end([session.number for session in self.running.values() if matches(session)])
+
+    def end(self, numbers: list[int], failed: Sequence[int] = ()) -> None:
+        """End running sessions. The caches of those that `failed` must not be used again."""
+        self._batches.remove(numbers)
+        unannounced = {start.number for start in self._unsent_starts}
+        self._unsent_starts = [start for start in self._unsent_starts if start.number not in numbers]
+        for number in numbers:
+            session = self.running.pop(number)
+            if number not in unannounced:
+                self._unsent_ends.append(number)
+                if number in failed or not session.record.shares_caches:
+                    self._unsent_forgotten.append(number)
+            if isinstance(session.phase, ResumedSession) and session.phase.is_recalled:
+                self._batches.free(session.phase.cache)
+            self._shares.remove(number)
+            self._images.remove(number)

@@ -1,0 +1,495 @@
+"""Continuous batching in the first stage: which sessions run together, and the rows of their forward passes.
+
+Running sessions are spread over *micro-batches*. Each has its own cycle: a forward pass with one token of each of its
+sessions, and the next one when the last stage has sampled their tokens. While the tokens of one micro-batch are on their
+way, the stages work on the others.
+
+    inserted ──chunks of its prompt──▶ in a micro-batch ──one token per forward pass──▶ removed
+
+A prompt is prefilled alone, in chunks, on a cache of its own; several prompts take turns. Its last token is the first input of
+the micro-batch that it joins. The caller chooses whose turn it is (`pipeline.scheduling.fair_share`).
+
+All rows of a micro-batch are padded to its longest, which costs memory and time. So sessions of very different lengths stay
+in separate micro-batches, also beyond the wanted number, and padding only takes memory that no session needs.
+
+A micro-batch of one session may also contain draft tokens for speculative decoding, from its own text
+(`pipeline.speculation.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are dropped
+from the KV caches. Until then its rows do not change: recurrent states and sliding windows could not be rolled back otherwise.
+
+For engines that pad batches, each change of a micro-batch is logged, and the log travels with the next step
+(`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a micro-batch can be changed here while a
+step on it is in flight.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.wire.records import DraftCounts
+from meshinfer.wire.steps import CacheOperation
+
+MOST_PADDING_TOKENS = 2048
+"""Padding that a row may have, or half its length if that is more. A further micro-batch reads the weights once more, which
+takes as long as attending to 6,000 tokens (135M parameters) to 30,000 (8B)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Forward:
+    """A forward pass for the pipeline to run."""
+
+    cache: int
+    rows: tuple[tuple[int, int, int], ...]
+    """Per row: session, number of its tokens in the cache, number of its tokens in this forward pass."""
+    samples: bool
+    tokens: Sequence[Sequence[int]]
+    """Token ids: rows of equal length."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheHandle:
+    """Names a cache that exists on every stage."""
+
+    number: int
+
+
+@dataclass(eq=False, slots=True)
+class _Prompt:
+    """A sequence whose prompt has not been prefilled yet."""
+
+    session: int
+    token_ids: Sequence[int]
+    position: int
+    """Number of its tokens in the cache."""
+    single: int
+    """Its cache until its first turn: of one sequence. 0: none."""
+    speculates: bool
+    batch: int = 0
+    """Its cache from its first turn on: a batch of one."""
+
+    @property
+    def last(self) -> int:
+        """Position of its last token, which is not prefilled: it is the input of the first decode step."""
+        return len(self.token_ids) - 1
+
+
+@dataclass(eq=False, slots=True)
+class _Row:
+    """A running sequence."""
+
+    session: int
+    position: int
+    """Number of its tokens in the cache."""
+    token: int | None
+    """Input of its next forward pass. None while that is being sampled."""
+    lookup: PromptLookup | None = None
+    draft_tokens: int = 0
+    """Number of draft tokens in its latest forward pass."""
+    is_looked_up: bool = False
+    """Whether they are from prompt lookup."""
+
+
+@dataclass(eq=False, slots=True)
+class _MicroBatch:
+    cache: int
+    rows: list[_Row]
+    ran_at: int = 0
+    """Number of its latest forward pass."""
+    is_ahead: bool = False
+    """Its next forward pass was submitted to the GPU already, without draft tokens."""
+
+    @property
+    def is_ready(self) -> bool:
+        return all(row.token is not None for row in self.rows)
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether a forward pass with draft tokens is in flight."""
+        return self.rows[0].draft_tokens > 0
+
+    @property
+    def sessions(self) -> tuple[int, ...]:
+        return tuple(row.session for row in self.rows)
+
+
+def _padding(rows: Sequence[_Row]) -> int:
+    positions = [row.position for row in rows]
+    return len(rows) * max(positions) - sum(positions)
+
+
+class MicroBatches:
+    """Decides about the forward passes of all sequences.
+
+    Args:
+        micro_batches: their wanted number. One is best if nothing is gained by having several on their way, because a
+            forward pass reads the weights once for all its sequences.
+        prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
+        guesses: whether to use speculative decoding. The KV caches must be able to drop their last tokens.
+        spare_tokens: returns how many tokens of the KV pool all padding together may take.
+        rolls_back: the stages can drop only the draft tokens of their latest speculative step, so only one may be in flight.
+    """
+
+    def __init__(
+        self,
+        micro_batches: int,
+        *,
+        prompts_at_once: int,
+        guesses: bool = False,
+        spare_tokens: Callable[[], int] = lambda: sys.maxsize,
+        rolls_back: bool = False,
+    ) -> None:
+        self._rolls_back = rolls_back
+        self.lookup_budget = LookupBudget()
+        self.looked_up = self.drafted = DraftCounts()
+        """Verified tokens of prompt lookup, and of a draft model or an MTP head."""
+        self._wanted_batches = micro_batches
+        self._spare_tokens = spare_tokens
+        self._micro_batches: list[_MicroBatch] = []
+        """None of them is empty."""
+        self._prompts: list[_Prompt] = []
+        """The first `prompts_at_once` take turns."""
+        self._prompts_at_once = prompts_at_once
+        self._speculates = guesses
+        self._operations: list[CacheOperation] = []
+        """Those that no step has carried to the stages yet."""
+        self._cache_numbers = itertools.count(1)
+        self._passes = 0
+        """Number of forward passes so far."""
+        self._prefilled_at = 0
+        """Number of the latest prefill."""
+
+    @property
+    def count(self) -> int:
+        """Number of sequences that were inserted and not removed."""
+        return len(self._prompts) + self.decoding
+
+    @property
+    def decoding(self) -> int:
+        """Number of sequences whose prompts are prefilled."""
+        return sum(len(each.rows) for each in self._micro_batches)
+
+    @property
+    def in_use(self) -> int:
+        """Number of micro-batches with sequences."""
+        return len(self._micro_batches)
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """For each sequence, the number of its tokens in the cache."""
+        rows = (row for each in self._micro_batches for row in each.rows)
+        return {one.session: one.position for one in (*self._prompts, *rows)}
+
+    @property
+    def padding_tokens(self) -> int:
+        return sum(_padding(each.rows) for each in self._micro_batches)
+
+    @property
+    def only(self) -> tuple[int, Sequence[int]] | None:
+        """Session and tokens of the only sequence. None if there is none, if there are several, or if it may not speculate."""
+        if self.count != 1:
+            return None
+        if self._prompts:
+            (prompt,) = self._prompts
+            return (prompt.session, prompt.token_ids) if prompt.speculates else None
+        (row,) = (row for each in self._micro_batches for row in each.rows)
+        return (row.session, row.lookup.tokens) if row.lookup else None
+
+    # --- sequences ------------------------------------------------------------------------------
+
+    def insert(
+        self,
+        session: int,
+        token_ids: Sequence[int],
+        cache: CacheHandle | None = None,
+        position: int = 0,
+        *,
+        guesses: bool = True,
+    ) -> None:
+        """Add a sequence.
+
+        Args:
+            session: number of its session.
+            token_ids: all its tokens.
+            cache: from `set_aside`, if the stages have computed a part of the sequence; None: start with an empty
+                cache.
+            position: number of tokens that every stage has in `cache`. Caches with more are truncated.
+            guesses: whether to use speculative decoding for it.
+        """
+        if cache is not None:
+            self._log("cut", cache.number, rows=(position,))
+        self._prompts.append(
+            _Prompt(session, token_ids, position, cache.number if cache else 0, guesses and self._speculates)
+        )
+
+    def set_aside(self) -> CacheHandle:
+        """Name a cache for steps that run before its sequence is inserted. The first of them creates it."""
+        return CacheHandle(next(self._cache_numbers))
+
+    def free(self, cache: CacheHandle) -> None:
+        """Free a cache that was set aside, if its sequence will not be inserted."""
+        self._log("free", cache.number)
+
+    def remove(self, sessions: Sequence[int]) -> None:
+        """Remove sequences in any state, and free their caches."""
+        for prompt in self._prompts:
+            if prompt.session in sessions and (cache := prompt.batch or prompt.single):
+                self._log("free", cache)
+        self._prompts = [prompt for prompt in self._prompts if prompt.session not in sessions]
+        for each in list(self._micro_batches):
+            if any(row.session in sessions for row in each.rows):
+                if self._rolls_back and each.is_verifying:  # the prefix cache could not drop its draft tokens later
+                    self._log("trim", each.cache, rows=(each.rows[0].draft_tokens,))
+                self._keep_rows(each, [index for index, row in enumerate(each.rows) if row.session not in sessions])
+
+    def sampled(self, session: int, *tokens: int) -> None:
+        """Record the tokens that the last stage has sampled. Sequences that were removed are ignored."""
+        found = [(each, row) for each in self._micro_batches for row in each.rows if row.session == session]
+        for batch, row in found:
+            row.token = tokens[-1]
+            if row.lookup:
+                row.lookup.extend(tokens)
+                self.lookup_budget.answered(*((row.draft_tokens, len(tokens) - 1) if row.is_looked_up else (0, 0)))
+            if row.is_looked_up:
+                self.looked_up += DraftCounts(row.draft_tokens, len(tokens) - 1)
+            elif row.draft_tokens:
+                self.drafted += DraftCounts(row.draft_tokens, len(tokens) - 1)
+            if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
+                row.position -= rejected
+                self._log("trim", batch.cache, rows=(rejected,))
+            row.draft_tokens, row.is_looked_up = 0, False
+
+    # --- forward passes -------------------------------------------------------------------------
+
+    def regroup(self) -> list[int]:
+        """Let prefilled sequences join micro-batches, and bring these to their wanted number and to equal sizes.
+
+        Returns the sessions that have joined.
+        """
+        joined = self._join_read()
+        self._merge()
+        if not self._prompts:
+            self._balance()
+        return joined
+
+    def ready(self, *, waited_for_prompt: bool = False) -> list[tuple[int, ...]]:
+        """The sessions of each micro-batch that can run, the one that has waited longest first.
+
+        With `waited_for_prompt`, only those count that have not run since the latest chunk of a prompt.
+        """
+        ready = sorted((each for each in self._micro_batches if each.is_ready), key=lambda each: each.ran_at)
+        return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._prefilled_at]
+
+    def ahead(self) -> list[tuple[int, ...]]:
+        """The sessions of each `ready` micro-batch whose next forward pass was submitted already."""
+        return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
+
+    def may_run_ahead(self, cache: int) -> bool:
+        """Whether neither a prompt nor draft tokens are likely to change the next forward pass on `cache`."""
+        rows = self._on(cache).rows
+        lookup = rows[0].lookup if len(rows) == 1 else None
+        return not self._prompts and not (lookup and self._look_up(lookup))
+
+    def ran_ahead(self, cache: int) -> None:
+        """Record that the next forward pass on `cache` was submitted."""
+        self._on(cache).is_ahead = True
+
+    def _on(self, cache: int) -> _MicroBatch:
+        return next(each for each in self._micro_batches if each.cache == cache)
+
+    def in_flight(self) -> list[tuple[int, ...]]:
+        """The sessions of each micro-batch that waits for its tokens."""
+        return [each.sessions for each in self._micro_batches if not each.is_ready]
+
+    def prompts(self) -> dict[int, range]:
+        """The prompts that take turns, by session, each with the positions that are still to be prefilled."""
+        taking_turns, further = self._prompts[: self._prompts_at_once], self._prompts[self._prompts_at_once :]
+        if further:
+            taking_turns.append(min(self._prompts, key=lambda prompt: prompt.last - prompt.position))
+        return {prompt.session: range(prompt.position, prompt.last) for prompt in taking_turns}
+
+    def needs_draft(self, speedup: float = 0.0) -> bool:
+        """Whether the next decode step can take a model's draft, and prompt lookup promises less than its `speedup`.
+
+        Never with several sequences: drafting for one would delay the others.
+        """
+        if self._prompts or self.decoding != 1:
+            return False
+        (batch,) = self._micro_batches
+        if batch.is_ahead or (lookup := batch.rows[0].lookup) is None:
+            return False
+        return lookup.speedup < speedup or not self._look_up(lookup)
+
+    def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[int] = ()) -> Forward:
+        """The decode step of a `ready` micro-batch, with the `drafted` tokens if it `needs_draft`.
+
+        With draft tokens, a sequence has at most `most_tokens`.
+        """
+        chosen = next(each for each in self._micro_batches if each.sessions == sessions)
+        chosen.ran_at = self._next_pass()
+        draft: Sequence[int] = ()
+        was_ahead, chosen.is_ahead = chosen.is_ahead, False
+        if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
+            # Only for one row: in a larger batch, each draft token slows the step.
+            draft = (drafted or self._look_up(lookup))[: most_tokens - 1]
+            chosen.rows[0].is_looked_up = bool(draft) and not drafted
+            chosen.rows[0].draft_tokens = len(draft)
+        rows = tuple((row.session, row.position, 1 + len(draft)) for row in chosen.rows)
+        tokens = [(row.token, *draft) for row in chosen.rows if row.token is not None]
+        for row in chosen.rows:
+            row.position += 1 + len(draft)
+            row.token = None
+        return Forward(chosen.cache, rows, samples=True, tokens=tokens)
+
+    def _look_up(self, lookup: PromptLookup) -> Sequence[int]:
+        return draft[: self.lookup_budget.most_tokens] if (draft := lookup.guess()) else ()
+
+    def _may_draft(self, batch: _MicroBatch) -> bool:
+        verifying = [each for each in self._micro_batches if each.is_verifying]
+        if self._rolls_back:
+            return not verifying
+        # Two that are to be merged must not take turns at verifying.
+        has_too_many = len(self._micro_batches) > self._wanted_batches
+        return not (has_too_many and any(self._can_share(batch.rows, each.rows) for each in verifying))
+
+    def prefill(self, session: int, most_tokens: int) -> Forward:
+        """The next chunk of one of the `prompts`."""
+        prompt = next(prompt for prompt in self._prompts if prompt.session == session)
+        cache, start = self._batch_of(prompt), prompt.position
+        prompt.position = min(start + most_tokens, prompt.last)
+        self.reads_prompt()
+        tokens = [prompt.token_ids[start : prompt.position]]
+        return Forward(cache, ((prompt.session, start, prompt.position - start),), samples=False, tokens=tokens)
+
+    def reads_prompt(self) -> None:
+        """A step prefills a prompt, perhaps of a sequence that was not inserted yet: micro-batches run before the next one."""
+        self._prefilled_at = self._next_pass()
+
+    def _next_pass(self) -> int:
+        self._passes += 1
+        return self._passes
+
+    def reduce_padding(self) -> bool:
+        """Give the longest sequences of the most padded micro-batch one of their own. False if nothing is padded."""
+        padded = max(self._micro_batches, key=lambda each: _padding(each.rows), default=None)
+        if padded is None or not _padding(padded.rows):
+            return False
+        # All of that length: otherwise the padding would stay, and `regroup` would merge them again.
+        longest = max(row.position for row in padded.rows)
+        first, *others = (row for row in padded.rows if row.position == longest)
+        self._move(first, padded, None)
+        for row in others:
+            self._move(row, padded, self._micro_batches[-1])
+        return True
+
+    # --- caches ---------------------------------------------------------------------------------
+
+    @property
+    def has_operations(self) -> bool:
+        """Whether there are cache operations that no step has carried to the stages yet."""
+        return bool(self._operations)
+
+    def take_operations(self) -> tuple[CacheOperation, ...]:
+        """Return the cache operations since the last call. The next step must carry them."""
+        taken, self._operations = tuple(self._operations), []
+        return taken
+
+    def _log(
+        self,
+        kind: Literal["new", "merge", "copy", "extend", "filter", "cut", "trim", "free"],
+        cache: int,
+        sources: tuple[int, ...] = (),
+        rows: tuple[int, ...] = (),
+    ) -> None:
+        self._operations.append(CacheOperation(kind, cache, sources, rows))
+
+    def _batch_of(self, prompt: _Prompt) -> int:
+        """The cache on which the prompt's forward passes run."""
+        if not prompt.batch:
+            if not prompt.single:
+                prompt.single = next(self._cache_numbers)
+                self._log("new", prompt.single)
+            prompt.batch = next(self._cache_numbers)
+            self._log("merge", prompt.batch, (prompt.single,))
+            self._log("free", prompt.single)
+        return prompt.batch
+
+    def _join_read(self) -> list[int]:
+        """Let sequences whose prompts are prefilled join the smallest micro-batch.
+
+        Not together with the last chunk, because a step's operations are applied before it runs.
+        """
+        prefilled = [prompt for prompt in self._prompts if prompt.position == prompt.last]
+        for prompt in prefilled:
+            times = self.lookup_budget.times
+            times.forget_level()
+            lookup = PromptLookup(prompt.token_ids, times, lambda: self.decoding > 1) if prompt.speculates else None
+            row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
+            self._add_rows(self._batch_for(row, self._micro_batches), self._batch_of(prompt), [row])
+            self._prompts.remove(prompt)
+        return [prompt.session for prompt in prefilled]
+
+    def _batch_for(self, row: _Row, among: Sequence[_MicroBatch]) -> _MicroBatch | None:
+        """The smallest micro-batch that suits the row. None if there is none, or if more are wanted."""
+        if len(self._micro_batches) < self._wanted_batches:
+            return None
+        suitable = (each for each in among if not each.is_verifying and self._can_share(each.rows, [row]))
+        return min(suitable, key=lambda each: len(each.rows), default=None)
+
+    def _can_share(self, rows: Sequence[_Row], others: Sequence[_Row]) -> bool:
+        """Whether the padding that both would have in one micro-batch is acceptable."""
+        both = (*rows, *others)
+        shortest, longest = min(row.position for row in both), max(row.position for row in both)
+        if longest - shortest > max(MOST_PADDING_TOKENS, shortest // 2):
+            return False
+        added = _padding(both) - _padding(rows) - _padding(others)
+        return not added or self.padding_tokens + added <= self._spare_tokens()
+
+    def _merge(self) -> None:
+        """Merge micro-batches while there are more than wanted."""
+        while len(self._micro_batches) > self._wanted_batches:
+            pairs = itertools.combinations([each for each in self._micro_batches if not each.is_verifying], 2)
+            if (pair := next((pair for pair in pairs if self._can_share(pair[0].rows, pair[1].rows)), None)) is None:
+                return
+            to, other = pair
+            self._micro_batches.remove(other)
+            self._add_rows(to, other.cache, other.rows)
+
+    def _balance(self) -> None:
+        """Move sequences until no micro-batch has two more than another: stages would wait after many have ended."""
+        while self._micro_batches:
+            largest = max(self._micro_batches, key=lambda each: len(each.rows))
+            if len(largest.rows) == 1:
+                return
+            smaller = [each for each in self._micro_batches if len(each.rows) < len(largest.rows) - 1]
+            to = self._batch_for(largest.rows[-1], smaller)
+            if to is None and len(self._micro_batches) >= self._wanted_batches:
+                return
+            self._move(largest.rows[-1], largest, to)
+
+    def _move(self, row: _Row, source: _MicroBatch, to: _MicroBatch | None) -> None:
+        index, cache = source.rows.index(row), next(self._cache_numbers)
+        self._log("copy", cache, (source.cache,))
+        self._log("filter", cache, rows=(index,))
+        self._keep_rows(source, [other for other in range(len(source.rows)) if other != index])
+        self._add_rows(to, cache, [row])
+
+    def _add_rows(self, to: _MicroBatch | None, cache: int, rows: list[_Row]) -> None:
+        """Add the rows of `cache` to a micro-batch; None: to a new one."""
+        if to is None:
+            self._micro_batches.append(_MicroBatch(cache, rows))
+        else:
+            self._log("extend", to.cache, (cache,))
+            self._log("free", cache)
+            to.rows += rows
+
+    def _keep_rows(self, of: _MicroBatch, indices: Sequence[int]) -> None:
+        of.rows = [of.rows[index] for index in indices]
+        if indices:
+            self._log("filter", of.cache, rows=tuple(indices))
+        else:
+            self._log("free", of.cache)
+            self._micro_batches.remove(of)

@@ -1,0 +1,508 @@
+"""The first stage's scheduler: it chooses the steps that keep the pipeline busy.
+
+It neither computes nor waits. `pipeline.seat_loop` asks for the `next_action`, carries it out, and reports the result
+(`pipeline.scheduling.actions`). The scheduler's only other output is records to origins, which their channels queue.
+`pipeline.scheduling.admission` decides which sessions run.
+
+**Steps.** `pipeline.scheduling.batching` spreads the sessions over micro-batches, and `pipeline.scheduling.fair_share` decides whose forward pass
+is next. Each becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in
+flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
+
+**Prefix cache.** If this stage has a cache hit for a session, in memory or on disk, or its origin had it open before, every
+stage first reports what it has (a cache lookup, or *recall*). Stages restore what pays from their disks. Missing parts are computed
+(`pipeline.caching.resume`), one chunk per turn while the others run on; then the session joins a micro-batch. Chunks end where the stages
+take snapshots (`pipeline.caching.snapshots`).
+
+**Images.** A prompt that has reached an image spends its turns on the vision encoder until the features are there
+(`pipeline.vision.image_encoding`). Chunks end where `pipeline.vision.image_positions` allows.
+
+**Errors.** A session that fails ends alone. A lost neighbour ends every session: `PipelineBroken`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+
+from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.pipeline.caching.resume import ResumedSession
+from meshinfer.pipeline.caching.rolling_snapshots import RollingSnapshots
+from meshinfer.pipeline.caching.snapshots import tokens_to_snapshot
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.pipeline.scheduling.actions import (
+    AwaitMessage,
+    EncodeImage,
+    PrefillDraft,
+    ProposeDraft,
+    RunStep,
+    SchedulerAction,
+)
+from meshinfer.pipeline.scheduling.admission import SessionAdmission
+from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
+from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
+from meshinfer.pipeline.scheduling.fair_share import FairShare, Turn, decode_weight
+from meshinfer.pipeline.scheduling.pending_steps import PendingStep, PendingSteps
+from meshinfer.pipeline.scheduling.step_timeout import paging_seconds
+from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
+from meshinfer.pipeline.speculation.mtp import HeadDrafting
+from meshinfer.pipeline.speculation.speculative import Drafting, DraftSource
+from meshinfer.pipeline.speculation.step_times import StepTimes
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.vision.image_encoding import ImageEncoding
+from meshinfer.pipeline.vision.image_positions import step_tokens
+from meshinfer.planning.capacity.memory import PROMPTS_AT_ONCE
+from meshinfer.topology.speculation import (
+    NO_ROLLBACK,
+    NOT_FASTER,
+    NOT_LOADED,
+    SEVERAL_SESSIONS,
+    SWITCHED_OFF,
+    SpeculationReport,
+)
+from meshinfer.wire.images import with_placeholders
+from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed
+from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
+from meshinfer.wire.steps import DiskRestore, Kept, StepAnswer, StepControl
+
+log = logging.getLogger(__name__)
+
+REPORT_SECONDS = 1.0
+"""While steps are answered, sessions that get no tokens hear this often that the instance makes progress."""
+LEAST_WAIT_SECONDS = 0.1
+"""If the time for a step is over before this stage begins to wait, its answer may still lie in the socket."""
+HELD_UP_SECONDS = 0.5
+"""A wait that ends so much later than it should means that this process was stopped: the other stages may have been, too, or
+their answer lies in the socket. The time for the step then begins again."""
+ENCODING_SECONDS = 0.1
+"""A turn of the vision encoder has slices until this time is over: some take microseconds. Raising it delays others' tokens."""
+
+
+class Scheduler:
+    """Schedules the sessions of an instance, at its first stage.
+
+    Args:
+        load: the seat and its instance.
+        stepper: this stage's layers; only its limits and its prefix cache are read here.
+        images: the images of the running sessions.
+        clock: the time in seconds.
+    """
+
+    def __init__(
+        self, load: LoadSeat, stepper: PipelineStage, images: ImageEncoding, clock: Callable[[], float]
+    ) -> None:
+        placement = load.placement
+        self._now = clock
+        self._stepper = stepper
+        self.images = images
+        self._stages = len(placement.stages)
+        self._max_step_tokens = max_step_tokens(load)
+        self._shares = FairShare()
+        self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
+        later_layers = placement.layer_count / placement.seats[0].end - 1
+        weight_bytes = self._in_flight.weight_bytes
+        cold_seconds = paging_seconds(weight_bytes, cache_bytes=weight_bytes)  # a full KV pool is seldom larger
+        self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds)
+        self._reported_at = 0.0
+        most_scores = 0 if self._in_flight.fuses_attention else load.chunk_tokens * placement.context_tokens
+        self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None
+        self._chunks = ChunkSize(
+            load.chunk_tokens,
+            self._stages,
+            self._in_flight.prefill_steps,
+            most_scores,
+            self._in_flight.chunk_halvings,
+            self._in_flight.chunk_cost,
+        )
+        all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
+        speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
+        self._batches = MicroBatches(
+            self._in_flight.micro_batches,
+            prompts_at_once=PROMPTS_AT_ONCE,
+            guesses=speculates,
+            rolls_back=not stepper.is_truncatable,
+            spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - it is built from the batches
+        )
+        self.drafts = _draft_source(load, stepper, self._batches.lookup_budget.times) if speculates else DraftSource()
+        if speculates:
+            self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
+        else:
+            self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
+        self._admission: SessionAdmission = SessionAdmission(
+            load, stepper, self._batches, self._shares, images, self._pending
+        )
+        self._running: Mapping[int, ScheduledSession] = self._admission.running
+        self._uncollected: DiskRestore | None = None
+        """A restore that the latest step has begun. The next step collects the stages' reports."""
+        self._has_new_hits = False
+        """The latest step has added ended sessions to the prefix cache, while prompts are being prefilled."""
+
+    @property
+    def running(self) -> int:
+        return len(self._running)
+
+    @property
+    def waiting(self) -> int:
+        return len(self._admission.waiting)
+
+    @property
+    def sessions(self) -> list[ScheduledSession]:
+        """Sessions that wait or run."""
+        return [*self._admission.waiting, *self._running.values()]
+
+    @property
+    def micro_batches(self) -> int:
+        """Number of micro-batches with sessions."""
+        return self._batches.in_use
+
+    @property
+    def speculation(self) -> SpeculationReport:
+        lookup, model, obstacle = self._batches.looked_up, self._batches.drafted, self._obstacle
+        if self.drafts.has_model:
+            obstacle = SEVERAL_SESSIONS if self.running > 1 else NOT_FASTER if self.drafts.is_pausing else ""
+        return SpeculationReport(lookup.proposed, lookup.accepted, model.proposed, model.accepted, obstacle)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether there may be a `next_action`."""
+        if self._running or self._pending.awaits_answer or self._has_unsent_changes:
+            return True
+        return bool(self._admission.waiting) and self._admission.next_admitted(self._now()) is not None
+
+    @property
+    def _has_unsent_changes(self) -> bool:
+        return self._admission.has_unsent_ends or self._batches.has_operations
+
+    def expect(self, seconds_per_token: float) -> None:
+        """Set how long this stage takes per prompt token; the other stages are unknown until their first answer."""
+        self._pending.timeout.expect(seconds_per_token)
+        self._chunks.expect(seconds_per_token)
+
+    # --- sessions -------------------------------------------------------------------------------
+
+    def open(self, record: OpenSession, channel: Channel) -> None:
+        """Queue a session for its origin, or send the origin the reason for its refusal."""
+        self._admission.open(record, channel)
+
+    def cancel(self, session_id: str, channel: Channel) -> None:
+        """End a session at its origin's request; an unknown one has ended already."""
+        self._admission.end_where(lambda s: s.channel is channel and s.record.session_id == session_id)
+
+    def origin_lost(self, channel: Channel) -> None:
+        """End the sessions of a channel that is gone."""
+        self._admission.end_where(lambda session: session.channel is channel)
+
+    def fail_all(self, code: str, what: str) -> None:
+        """End every session, and report that to its origin."""
+        self._admission.fail_all(code, what)
+
+    # --- decisions ------------------------------------------------------------------------------
+
+    def next_action(self) -> SchedulerAction | None:
+        """What the loop has to do now; None if there is nothing."""
+        if restore := self._uncollected:
+            self._uncollected = None
+            return self._number(StepControl(restore=replace(restore, collects=True)))  # before its session's end
+        if not self._admit():
+            return self._issue(StepControl())
+        if action := self._next_work():
+            return action
+        if not self._running and self._has_unsent_changes:
+            # No step will follow that could carry this, and the caches must not stay allocated until the next request.
+            return self._issue(StepControl())
+        if self._pending.awaits_answer:
+            return self._while_in_flight()
+        return AwaitMessage(REPORT_SECONDS, self._now()) if self.images else None  # an image's file
+
+    def _admit(self) -> bool:
+        """Admit and restart sessions. False if a step has to add ended sessions to the prefix cache first."""
+        if self._admission.has_unsent_ends and self._batches.prompts():
+            self._has_new_hits = True
+            return False
+        if self._has_new_hits:
+            self._has_new_hits = False
+            self._admission.restart_overtaken()
+        return not self._admission.waiting or self._admission.admit_waiting(self._now())
+
+    def _next_work(self) -> SchedulerAction | None:
+        """The work of the sessions whose turn it is, after making room in the KV pool. None if an answer has to come first."""
+        while True:
+            self._admission.advance_phases()
+            prompts = self._batches.prompts()
+            if (turn := self._next_turn(prompts)) is None:
+                return None
+            number, free = turn[0], self._admission.free_tokens()
+            if self.images.is_due(number):
+                now = self._now()
+                return EncodeImage(number, now, now + ENCODING_SECONDS)
+            match self._running[number].phase:
+                case ResumedSession() as resuming if free >= 0:
+                    return self._resume_step(number, resuming)
+                case "prefilling" if free >= self._chunk_tokens(number, prompts[number], 1):
+                    return self._forward(
+                        self._batches.prefill(number, self._chunk_tokens(number, prompts[number], free))
+                    )
+                case "decoding" if free >= len(turn):
+                    if (only := self._only_text()) and self._batches.needs_draft(self.drafts.speedup()):
+                        return ProposeDraft(number, self._running[number].record, only[1])
+                    return self._decode_step(turn, free)
+                case _:
+                    if not self._admission.make_room():
+                        return None
+
+    def _next_turn(self, prompts: Mapping[int, range]) -> Turn | None:
+        """Whose step is next. Whatever their shares, micro-batches run between two chunks: no gap is longer than one."""
+        batches, resuming = self._batches, self._admission.resuming()
+        if (prompts or resuming) and (ahead := batches.ahead()):
+            return ahead[0]  # the GPU computes it before any chunk, and a session that joins would make it useless
+        prefills = [*(number for number, each in resuming.items() if each.has_step), *prompts]
+        if self.images:
+            starts = {number: at for number, each in resuming.items() if (at := each.computes_from) is not None}
+            blocked = self.images.update(starts | {number: positions.start for number, positions in prompts.items()})
+            prefills = [number for number in (*prefills, *self.images.encoding) if number not in blocked]
+        turn = self._shares.choose(prefills, batches.ready(), batches.in_flight(), may_prefill=self._may_prefill)
+        return next(iter(batches.ready(waited_for_prompt=True)), turn)
+
+    @property
+    def _may_prefill(self) -> bool:
+        """Whether another prefill step may be in flight. Further ones would only wait in front of the slowest stage."""
+        in_flight = sum(not pending.is_decode for pending in self._pending if pending.control.rows)
+        return in_flight < (self._in_flight.prefill_steps if self._batches.decoding else self._stages + 1)
+
+    def _chunk_tokens(self, number: int, positions: range, most: int, *, computes: bool = True) -> int:
+        """The size of a session's next chunk. Only a bidirectional run may have more than `most` tokens."""
+        session, start = self._running[number], positions.start
+        left = tokens_to_snapshot(
+            session.snapshots, start, self.images.most_tokens(number, positions, computes=computes)
+        )
+        session.new_tokens = max(session.new_tokens, len(session.record.token_ids) - start)
+        is_shared = self._batches.decoding > 0 or session.record.yields  # a request would wait for this chunk
+        wanted = self._chunks.tokens(start, left, is_shared=is_shared, prompt_tokens=session.new_tokens)
+        return step_tokens(session.record.images, start, min(wanted, most))
+
+    def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
+        if self.drafts.drafts_ahead and (only := self._only_text()):
+            return PrefillDraft(*only)  # if this delays the answer, it is a cost of speculation
+        # While prompt lookup drafts, the draft model need not catch up.
+        is_verifying = any(pending.control.has_draft_tokens for pending in self._pending)
+        if not is_verifying and (only := self._only_text()) and self.drafts.is_behind(*only):
+            self._pending.may_be_noticed_late()
+            return PrefillDraft(*only)
+        _, since, allowed = self._pending.oldest_due()
+        now = self._now()
+        return AwaitMessage(max(since + allowed - now, LEAST_WAIT_SECONDS), now)
+
+    def may_run_ahead(self, control: StepControl) -> bool:
+        """Whether the decode step after `control` is likely to be issued as it is, so that a GPU may begin it now."""
+        if self._admission.resuming() or control.wanted_drafts:
+            return False
+        if (only := self._only_text()) and self.drafts.is_wanted(*only):
+            return False
+        return self._batches.may_run_ahead(control.cache)
+
+    def _only_text(self) -> tuple[int, Sequence[int]] | None:
+        """`MicroBatches.only`, as a draft source reads it. None without a draft model or MTP head."""
+        only = self._batches.only if self.drafts.has_model else None
+        return only and (only[0], with_placeholders(only[1], self._running[only[0]].record.images))
+
+    # --- steps ----------------------------------------------------------------------------------
+
+    def _decode_step(self, turn: Turn, free_tokens: int, drafted: Sequence[int] = ()) -> RunStep:
+        return self._forward(self._batches.decode(turn, min(free_tokens, self._max_step_tokens), drafted))
+
+    def _forward(self, forward: Forward) -> RunStep:
+        return self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
+
+    def _resume_step(self, number: int, resuming: ResumedSession) -> RunStep:
+        """The session's recall, its restore from disk, or the next step of its plan."""
+        record = self._running[number].record
+        token_ids, cache = record.token_ids, resuming.cache.number
+        if restore := resuming.restore:
+            resuming.restore, self._uncollected = None, restore
+            log.info("session %d: the stages restore %s tokens from disk", number, restore.positions)
+            self._batches.reads_prompt()
+            return self._issue(StepControl(restore=restore))
+        if (step := resuming.next_step) is None:
+            resuming.is_recalled = True
+            rows = ((number, 0, len(token_ids)),)
+            control = StepControl(cache=cache, rows=rows, recalls=True, looks_on_disk=record.shares_caches)
+            return self._issue(control, [token_ids])
+        positions, computes = range(step.start, step.end), step.parts[0] == "compute"
+        step = resuming.take_step(self._chunk_tokens(number, positions, len(positions), computes=computes))
+        row = (number, step.start, step.end - step.start)
+        control = StepControl(cache=cache, rows=(row,), samples=step.samples, parts=step.parts)
+        self._batches.reads_prompt()
+        return self._issue(control, [token_ids[step.start : step.end]])
+
+    def _issue(self, control: StepControl, token_ids: Sequence[Sequence[int]] = ()) -> RunStep:
+        """The next step, with all that travels beside its forward pass."""
+        control = self._admission.with_changes(control)
+        if self._rolling:
+            control = self._rolling.mark(control, self._stepper.cache_sizes, self._now())
+        if len(self._running) == len(control.rows) == 1:
+            (session,) = self._running.values()
+            if session.record.guesses:
+                control = self.drafts.prepare(control, len(session.record.token_ids) + len(session.generated))
+        return self._number(control, token_ids)
+
+    def _number(self, control: StepControl, token_ids: Sequence[Sequence[int]] = ()) -> RunStep:
+        return RunStep(self._pending.issue(control, self._now()).step, control, token_ids)
+
+    # --- results --------------------------------------------------------------------------------
+
+    def sent(self) -> None:
+        """This stage has finished its part of the latest step."""
+        self._pending.sent(self._now())
+
+    def drafted(self, session: int, token_ids: Sequence[int]) -> RunStep:
+        """The step that verifies the result of a `ProposeDraft`."""
+        return self._decode_step((session,), self._admission.free_tokens(), token_ids)
+
+    def ran_ahead(self, control: StepControl) -> None:
+        """The engine has submitted the decode step after `control`."""
+        self._batches.ran_ahead(control.cache)
+
+    def encoded(self, action: EncodeImage, error: MeshinferError | None) -> None:
+        """The vision encoder has run in place of the session's chunk. An `error` ends the session."""
+        if error:
+            self._fail(action.session, error.code, str(error)[:2048])
+            self._admission.end([action.session])
+        self.was_busy()
+        self._batches.reads_prompt()
+        self._shares.charge([action.session], self._now() - action.began_at)
+        self._report_progress(self._now())
+
+    def was_busy(self) -> None:
+        """The loop has spent a time of any length in the vision encoder, so the steps in flight are not measured."""
+        self._pending.overlook()
+
+    def timed_out(self, wait: AwaitMessage) -> None:
+        """No message has arrived.
+
+        Raises:
+            PipelineBroken: the answer to a step is overdue.
+        """
+        if not self._pending.awaits_answer:
+            return
+        now = self._now()
+        if now - wait.began_at - wait.seconds > HELD_UP_SECONDS:
+            self._pending.wait_again(now)
+            return
+        step, _, allowed = self._pending.oldest_due()
+        raise PipelineBroken("samples", self._stages - 1, f"step {step} was not answered within {allowed:.1f} s")
+
+    def answered(self, step: int, answer: StepAnswer) -> None:
+        """Handle the last stage's answer.
+
+        Raises:
+            ProtocolError: it does not answer the oldest step in flight.
+        """
+        now = self._now()
+        pending = self._pending.answered(step, now)
+        control = pending.control
+        if control.rows:
+            generated = (len(self._running[each].generated) for each in pending.sessions if each in self._running)
+            weight = decode_weight(min(generated, default=0), self._stages) if pending.is_decode else 1
+            self._shares.charge(pending.sessions, weight * pending.seconds)
+        if control.recalls or control.restore:
+            self._reported(control, answer.kept)
+        elif control.samples:
+            self._sampled(pending, answer, now)
+        elif control.rows:
+            ((number, position, count),) = control.rows
+            if not pending.is_overlooked:
+                self._chunks.observe(position, count, pending.seconds)
+                self._pending.timeout.fixed_seconds = self._chunks.fixed_seconds
+            if session := self._running.get(number):
+                session.prefilled_tokens = position + count
+                _report(session)
+        self._report_progress(now, pending.sessions)
+
+    def _sampled(self, pending: PendingStep, answer: StepAnswer, now: float) -> None:
+        rows = pending.control.rows
+        sessions, drafts = [token.session for token in answer.tokens], rows[0][2] - 1
+        if sessions[: len(rows)] != pending.sessions or (
+            sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows)) or len(sessions) - len(rows) > drafts
+        ):
+            raise ProtocolError(
+                f"tokens of {len(answer.tokens)} sessions", expected=f"those of the {len(rows)} sessions in the step"
+            )
+        if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
+            raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
+        is_typical = pending.is_decode and pending.tells_time and self._batches.only
+        seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
+        after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
+        if seconds is not None:
+            # The draft model reads the same step times.
+            self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
+        self.drafts.verified(pending, answer, seconds, after_rollback=after_rollback)
+        running = [token for token in answer.tokens if token.session in self._running]
+        for number in {token.session for token in running}:
+            token_ids = [token.token_id for token in running if token.session == number]
+            session = self._running[number]
+            session.has_begun = True
+            session.generated += token_ids
+            if isinstance(session.phase, ResumedSession):
+                session.phase.next_token = token_ids[0]
+            else:
+                self._batches.sampled(number, *token_ids)
+        for token in running:
+            if token.finish == "origin_lost":
+                self._fail(token.session, "peer_lost", "the origin has no channel to the last stage")
+        failed = [token.session for token in running if token.finish == "failed"]
+        self._admission.end([token.session for token in running if token.finish], failed)
+
+    def _reported(self, control: StepControl, kept: Sequence[Kept]) -> None:
+        """The stages have answered a recall step, or one that restores from disk."""
+        restore = control.restore
+        number = restore.session if restore else control.rows[0][0]
+        if (resuming := self._admission.resuming().get(number)) is None or (restore and not restore.collects):
+            return
+        tokens, chunk_tokens = len(self._running[number].record.token_ids), self._chunks.most_resumed_tokens
+        if restore:
+            resuming.restored(restore, kept, tokens, chunk_tokens)
+        else:
+            resuming.recalled(number, kept, self._stages, tokens, chunk_tokens)
+        if resuming.plan:
+            text = "session %d: the stages have or restore %d of %d tokens, the rest is prefilled"
+            log.info(text, number, resuming.plan.position, tokens)
+
+    def _report_progress(self, now: float, informed: Collection[int] = ()) -> None:
+        if now - self._reported_at >= REPORT_SECONDS:
+            self._reported_at = now
+            for session in self._admission.waiting:
+                _report(session, waiting=True)
+            for session in self._running.values():
+                if not session.generated and session.number not in informed:
+                    _report(session)
+
+    def _fail(self, number: int, code: str, what: str) -> None:
+        if session := self._running.get(number):
+            send_record(session.channel, SessionFailed(session.record.session_id, code, what))
+
+
+def _draft_source(load: LoadSeat, stepper: PipelineStage, times: StepTimes) -> DraftSource:
+    if load.placement.mtp:
+        return HeadDrafting(stepper.vocab_size, times)
+    return (
+        Drafting(
+            stepper.draft,
+            is_alone=len(load.placement.stages) == 1,
+            times=times,
+            stops_early=not stepper.sampler.waits_for_device,
+        )
+        if stepper.draft
+        else DraftSource()
+    )
+
+
+def max_step_tokens(load: LoadSeat) -> int:
+    """Tokens of the largest step that a stage accepts. First stages of earlier releases prefill several prompts in one step."""
+    concurrency = load.placement.concurrency
+    return max(concurrency, min(PROMPTS_AT_ONCE, concurrency) * load.chunk_tokens)
+
+
+def _report(session: ScheduledSession, *, waiting: bool = False) -> None:
+    record = session.record
+    send_record(session.channel, Prefilled(record.session_id, session.prefilled_tokens, len(record.token_ids), waiting))

@@ -1,0 +1,59 @@
+"""The part of a seat's loop that carries out the scheduler's decisions. No method of the scheduler runs meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from meshinfer.engine.interface import Array, EngineStage
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.scheduling.actions import AwaitMessage, EncodeImage, PrefillDraft, ProposeDraft, RunStep
+from meshinfer.pipeline.scheduling.scheduler import Scheduler
+from meshinfer.wire.records import AskLayout
+from meshinfer.wire.steps import StepControl
+
+
+def take_turn(
+    scheduler: Scheduler,
+    stage: EngineStage,
+    run_step: Callable[[int, StepControl, Array | None], None],
+    wait: Callable[[float], bool],
+    clock: Callable[[], float],
+) -> None:
+    """Carry out the next action, and report its result.
+
+    `run_step` runs the stage's layers and sends the step on. `wait` handles one message; False if none came in time.
+
+    Raises:
+        PipelineBroken: no session can continue.
+    """
+
+    def run(step: RunStep) -> None:
+        run_step(step.step, step.control, stage.token_array(step.token_ids) if step.token_ids else None)
+        scheduler.sent()
+
+    match scheduler.next_action():
+        case RunStep() as step:
+            run(step)
+        case ProposeDraft(session, record, token_ids):
+            run(scheduler.drafted(session, scheduler.drafts.guess(session, record, token_ids)))
+        case PrefillDraft(session, token_ids):
+            scheduler.drafts.read(session, token_ids)
+        case EncodeImage() as image:
+            scheduler.encoded(image, scheduler.images.encode_until(image.session, image.until, clock))
+        case AwaitMessage() as awaited:
+            if not wait(awaited.seconds):
+                scheduler.timed_out(awaited)
+        case None:
+            pass
+
+
+def submit_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl, tokens: Array) -> None:
+    """Submit the decode step after `control`, whose `tokens` are being sampled, if the scheduler expects it."""
+    if scheduler.may_run_ahead(control) and stage.run_ahead(control, tokens):
+        scheduler.ran_ahead(control)
+
+
+def reply_with_layout(scheduler: Scheduler, ask: AskLayout, channel: Channel) -> None:
+    """Send an origin the tokens of an image. That may load the vision encoder."""
+    send_record(channel, scheduler.images.layout(ask))
+    scheduler.was_busy()

@@ -1,0 +1,170 @@
+"""The queue of the first stage: sessions that wait for a slot, and which of them is next.
+
+Sessions that have begun come first: their clients have read part of the answer. Then come other resumed sessions, then
+new ones. Among equals, the client with the fewest running sessions goes first. `planning.capacity.kv_pool` says when one may pass another
+that does not fit into the KV pool.
+"""
+
+from __future__ import annotations
+
+from bisect import insort_left, insort_right
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.pipeline.caching.resume import ResumedSession
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.vision.image_positions import check_prompt
+from meshinfer.planning.capacity.kv_pool import Age, PoolClaim
+from meshinfer.wire.records import OpenSession
+from meshinfer.wire.runner_control import LoadSeat
+
+MAX_WAITING = 64
+"""New sessions that may wait for a slot: as many as requests may wait at an origin. Further ones get `queue_full`."""
+MAX_WAITING_RESUMED = 4 * MAX_WAITING
+"""The same limit for resumed sessions: all that ran and waited here, and those of three lost instances of the model. Their
+origins retry until their deadline, so this only bounds memory: some 40 bytes per token."""
+
+SessionPhase = Literal["waiting", "prefilling", "decoding"] | ResumedSession
+"""Only `pipeline.scheduling.admission` changes it. Resuming has a state of its own."""
+
+
+@dataclass(eq=False, slots=True)
+class ScheduledSession:
+    """A session that waits or runs at the first stage."""
+
+    number: int
+    record: OpenSession
+    channel: Channel
+    """The channel to its origin."""
+    has_begun: bool
+    """It has produced tokens, or this stage has it in its prefix cache."""
+    age: Age = (1, 0)
+    """Stays the same when it is preempted."""
+    was_preempted: bool = False
+    generated: list[int] = field(default_factory=list[int])
+    """The tokens that followed those of `record`."""
+    new_tokens: int = field(default=0, kw_only=True)
+    """The part of its prompt that has to be computed, from its first chunk on."""
+    prefilled_tokens: int = 0
+    """The progress that its origin was told last."""
+    snapshots: tuple[int, ...] = ()
+    """The positions at which the stages take snapshots of it. Set when it is admitted."""
+    phase: SessionPhase = "waiting"
+    leaders: dict[int, int] = field(default_factory=dict[int, int], kw_only=True)
+    """The length of its common prefix with each older session that computes one, by session number."""
+
+    def claim(self, held_tokens: int = 0) -> PoolClaim:
+        """What it needs of the KV pool, with `held_tokens` in its cache."""
+        record, count = self.record, len(self.generated)
+        tokens, left_tokens = len(record.token_ids) + count, record.max_new_tokens - count
+        return PoolClaim(self.age, tokens, left_tokens, held_tokens, self.was_preempted)
+
+    def preempted(self, number: int) -> ScheduledSession:
+        """The session that continues this one under a new number, as if its origin had reopened it."""
+        record, count = self.record, len(self.generated)
+        record = replace(
+            record,
+            token_ids=(*record.token_ids, *self.generated),
+            emitted=record.emitted + count,
+            max_new_tokens=record.max_new_tokens - count,
+            resumed=record.resumed or count > 0,
+        )
+        return ScheduledSession(number, record, self.channel, self.has_begun, self.age, was_preempted=True)
+
+    @property
+    def client(self) -> tuple[str, str]:
+        """The origin, and the program that has asked it. A client's key is one client at all origins."""
+        return "" if self.record.cache_salt else self.channel.peer, self.record.client
+
+    @property
+    def rank(self) -> int:
+        """0 goes first."""
+        return 0 if self.has_begun else 1 if self.record.resumed else 2
+
+
+class WaitingSessions:
+    """The sessions of an instance that wait for a slot."""
+
+    def __init__(self, load: LoadSeat, vocab_size: int, *, takes_images: bool = False) -> None:
+        self._takes_images = takes_images
+        self._load = load
+        self._vocab_size = vocab_size
+        self._queue: deque[ScheduledSession] = deque()
+        """Sorted by rank, then by arrival."""
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def __iter__(self) -> Iterator[ScheduledSession]:
+        return iter(self._queue)
+
+    def refusal(self, record: OpenSession, running: Iterable[ScheduledSession]) -> tuple[str, str] | None:
+        """(code, text) if this session cannot wait or run here."""
+        placement = self._load.placement
+        if (record.instance_id, record.epoch) != (self._load.instance_id, self._load.epoch):
+            return "refused", (
+                f"instance {record.instance_id} epoch {record.epoch} was asked for; "
+                f"here is {self._load.instance_id} epoch {self._load.epoch}"
+            )
+        prompt, asked = len(record.token_ids), record.max_new_tokens
+        if prompt + asked > placement.pool_tokens:
+            return "bad_input", (
+                f"a prompt of {prompt} tokens and {asked} new ones are {prompt + asked}; "
+                f"expected at most {placement.pool_tokens}, the size of this instance's KV cache"
+            )
+        if record.images and (why := self._why_no_images(record)):
+            return "bad_input", why
+        text = () if record.images else record.token_ids
+        greatest = max((0, *text, *(token for token, _ in record.sampling.logit_bias)))
+        if greatest >= self._vocab_size:
+            return "bad_input", f"token id {greatest}; expected ids of the vocabulary, below {self._vocab_size}"
+        if record.emitted > prompt:
+            return (
+                "bad_input",
+                f"{record.emitted} of {prompt} tokens are said to be generated already; expected at most {prompt}",
+            )
+        open_here = [session.record.session_id for session in (*self._queue, *running)]
+        if record.session_id in open_here:
+            # Not the client's fault: the origin lost its channel, and this side has not noticed yet.
+            return (
+                "refused",
+                f"session {record.session_id} is still open here; open it again after the old one has ended",
+            )
+        if len(self._queue) >= (MAX_WAITING_RESUMED if record.resumed else MAX_WAITING):
+            return "queue_full", f"{len(open_here) - len(self._queue)} sessions run and {len(self._queue)} wait"
+        return None
+
+    def _why_no_images(self, record: OpenSession) -> str:
+        try:
+            check_prompt(record.token_ids, self._vocab_size, record.images)
+        except ProtocolError as error:
+            return str(error)
+        return "" if self._takes_images else "this instance has no vision encoder"
+
+    def add(self, session: ScheduledSession) -> None:
+        insort_right(self._queue, session, key=lambda each: each.rank)
+
+    def put_back(self, session: ScheduledSession) -> None:
+        """Let a preempted session wait again, before those of the same rank."""
+        insort_left(self._queue, session, key=lambda each: each.rank)
+
+    def in_order(self, running: Iterable[ScheduledSession]) -> list[ScheduledSession]:
+        """All waiting sessions, the one with the highest priority first."""
+        of_client = Counter(session.client for session in running)
+        return sorted(self._queue, key=lambda session: (session.rank, of_client[session.client]))
+
+    def next(self, running: Iterable[ScheduledSession]) -> ScheduledSession:
+        """The session with the highest priority; it stays in the queue until `remove`."""
+        return self.in_order(running)[0]
+
+    def remove(self, session: ScheduledSession) -> None:
+        self._queue.remove(session)
+
+    def remove_where(self, matches: Callable[[ScheduledSession], bool]) -> None:
+        self._queue = deque(session for session in self._queue if not matches(session))
+
+    def clear(self) -> None:
+        self._queue.clear()

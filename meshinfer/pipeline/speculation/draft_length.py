@@ -1,0 +1,182 @@
+"""Chooses the number of tokens that a draft model or an MTP head drafts for the next step. Pure.
+
+A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a plain step: the
+model drafts k tokens, and every stage verifies them (`pipeline.speculation.step_times`). The best k gives the most tokens per second.
+
+The draft's own probability of a token, its confidence, tells the acceptance rate far better than a does: from 0.25 to 0.98. So
+a draft ends at the token whose expected gain is less than what its time would yield in the steps that follow.
+
+If no k is better than 0, drafting pauses for a while and is then tried again: texts change.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from bisect import bisect
+from collections import deque
+from collections.abc import Sequence
+from itertools import accumulate
+from operator import mul
+
+from meshinfer.pipeline.speculation.step_times import LEAST_GAIN, StepTimes
+
+MOST_DRAFTED = 8
+"""Largest number of draft tokens. Beyond it, few more are accepted."""
+FIRST_PAUSE_TOKENS = 16
+PAUSE_FACTOR = 4
+"""Each further pause is that much longer, and a new session shortens one by as much."""
+_LONGEST_PAUSE_TOKENS = 1024
+_PROVEN_STEPS = 24
+"""After this many speculative steps, a pause counts as the first again."""
+_CORRECTING_STEPS = 8
+"""So many speculative steps correct a cost that was measured while other programs had the cores."""
+_REMEMBERED = 9
+"""Number of measured drafting times. Their median counts."""
+_WEIGHT = 0.95
+"""Weight of earlier steps in the acceptance rate, for each step since. Rejections come in runs, which must not cause a pause."""
+_USUAL_ACCEPTANCE = 0.7
+"""The prior. SmolLM2-135M, drafting for 1.7B, reaches 0.5 to 0.7 on prose, and 0.85 on code."""
+_TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
+"""The prior's weight in verified tokens: at the start of a session, and after a pause."""
+_CONFIDENCES = (0.2, 0.35, 0.5, 0.7, 0.85, 0.95)
+_USUAL_BY_CONFIDENCE = (0.25, 0.35, 0.55, 0.72, 0.8, 0.9, 0.98)
+"""The prior acceptance rates below, between and above those bounds: SmolLM2-135M for 1.7B at temperature 0.7."""
+_LEARNING_RATE = 0.04
+
+
+class DraftLength:
+    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session.
+
+    A caller that passes `times` records the pipeline's steps in them. Otherwise `step_took` records the steps.
+    """
+
+    def __init__(self, times: StepTimes | None = None) -> None:
+        self._times, self._observes = times or StepTimes(), times is None
+        self._paused_after: int | None = None
+        """`StepTimes.speculative_steps` when a pause began, until drafting is tried again."""
+        self._drafted = deque([0.0], maxlen=_REMEMBERED)
+        """Seconds in which the model drafts a token. The 0 outvotes the first draft, which may compile kernels."""
+        self._fastest = math.inf
+        self._next_pause, self._pause_left = FIRST_PAUSE_TOKENS, 0
+        self._steps = 0
+        """Speculative steps since the latest pause."""
+        self._position: int | None = None
+        self._by_confidence = list(_USUAL_BY_CONFIDENCE)
+        self._has_confidences = False
+        self._assume(_TRUSTED_TOKENS)
+
+    def begin(self) -> None:
+        """Begin another session. Part of a pause carries over, or a poor draft model would slow every short answer."""
+        self._position = None
+        self._pause_left //= PAUSE_FACTOR
+        self._times.forget_level()
+        self._by_confidence = [sum(pair) / 2 for pair in zip(self._by_confidence, _USUAL_BY_CONFIDENCE, strict=True)]
+        if self._steps >= _PROVEN_STEPS:
+            self._assume(_TRUSTED_TOKENS, (_USUAL_ACCEPTANCE + self._accepted / self._verified) / 2)
+
+    @property
+    def is_pausing(self) -> bool:
+        return self._pause_left > 0
+
+    def is_paused(self, position: int) -> bool:
+        """Whether drafting is paused for the session, which has `position` tokens."""
+        if self._position is not None:
+            self._pause_left -= min(self._pause_left, max(0, position - self._position))
+        self._position = position
+        return self.is_pausing
+
+    def step_took(self, guesses: int, seconds: float, after_rollback: bool = False) -> None:
+        """A step of the session, which was alone in the pipeline, was answered after that time."""
+        if self._observes:
+            self._times.observe(guesses, seconds, after_rollback=after_rollback)
+
+    def drafted(self, tokens: int, seconds: float) -> None:
+        """The draft model took that time for so many draft `tokens`."""
+        if not self._drafted:  # the first draft after a pause also builds graphs, so it must not decide alone
+            self._drafted.append(min(self._fastest, seconds / tokens))
+        self._drafted.append(seconds / tokens)
+        self._fastest = min(self._fastest, seconds / tokens)
+
+    def checked(self, guesses: int, right: int, confidences: Sequence[float] = ()) -> None:
+        """Record a step's draft tokens (`guesses`) and the accepted ones (`right`). Those after a rejection do not count."""
+        self._accepted = _WEIGHT * self._accepted + right
+        self._verified = _WEIGHT * self._verified + min(right + 1, guesses)
+        self._steps += 1
+        for index, confidence in enumerate(confidences[: min(right + 1, guesses)]):
+            kind, self._has_confidences = bisect(_CONFIDENCES, confidence), True
+            self._by_confidence[kind] += _LEARNING_RATE * ((index < right) - self._by_confidence[kind])
+
+    def speedup(self, drafted: int | None = None, confidences: Sequence[float] = ()) -> float:
+        """The next step's expected speedup: with a new draft, or with that many tokens that are `drafted` already."""
+        if drafted is None:
+            return self._best()[1]
+        return self._times.best_length(self._rates(confidences) or [self._accepted / self._verified] * drafted)[1]
+
+    def limit(self, usual: int, *, stops_early: bool) -> int:
+        """The longest draft, if `next` has returned `usual`. Unless drafting `stops_early`, all of it costs time."""
+        if not (usual and self._has_confidences):
+            return usual
+        return min(self._most, MOST_DRAFTED if stops_early else usual + 1)
+
+    def tokens_within(self, seconds: float) -> int:
+        """How many tokens the model drafts in that time."""
+        each = statistics.median_low(self._drafted or [0.0])
+        return min(int(seconds / each), MOST_DRAFTED) if each else 0
+
+    def goes_on(self, confidences: Sequence[float]) -> bool:
+        """Whether another draft token pays, after those with these confidences."""
+        count, reached = len(confidences), math.prod(self._rates(confidences))
+        gain = reached * self._accepted / self._verified
+        cost = self._times.cost(count + 1, 1 - gain) - self._times.cost(count, 1 - reached) + self._token_cost
+        return gain > self._best()[1] * cost
+
+    def worth_verifying(self, confidences: Sequence[float]) -> int:
+        """How many tokens of a draft to verify. At least one, because a return to plain steps has its own cost."""
+        speedup, reached = self._best()[1], list(accumulate(self._rates(confidences), mul))
+        return max(
+            range(1, len(reached) + 1),
+            key=lambda count: sum(reached[:count]) - speedup * self._times.cost(count, 1 - reached[count - 1]),
+        )
+
+    def next(self, position: int) -> int:
+        """The number of draft tokens for the session, which has `position` tokens. 0: none, perhaps for a while."""
+        if self.is_paused(position) or not self._times.plain_seconds or self._times.needs_plain_step:
+            return 0
+        # A wrong estimate would prevent the steps that correct it, unless prompt lookup has run such steps meanwhile.
+        if self._paused_after is not None and self._times.speculative_steps < self._paused_after + _CORRECTING_STEPS:
+            self._times.forget_costs()
+        self._paused_after = None
+        if not (best := self._best()[0]):
+            self.pause()
+        return best
+
+    def pause(self) -> None:
+        """Draft nothing for a while."""
+        self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
+        self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
+        self._paused_after = self._times.speculative_steps
+        self._drafted.clear()
+        self._assume(_DOUBTED_TOKENS)
+
+    def _rates(self, confidences: Sequence[float]) -> list[float]:
+        return [self._by_confidence[bisect(_CONFIDENCES, each)] for each in confidences]
+
+    @property
+    def _most(self) -> int:
+        return min(MOST_DRAFTED, 2 + self._steps) if self._drafted else 1
+
+    @property
+    def _token_cost(self) -> float:
+        """The time of drafting a token, in plain steps."""
+        return statistics.median_low(self._drafted or [0.0]) / (self._times.plain_seconds or math.inf)
+
+    def _best(self) -> tuple[int, float]:
+        if not self._times.plain_seconds:
+            return 0, 1.0
+        acceptance = [self._accepted / self._verified] * self._most
+        least_gain = 1.0 if self._steps else LEAST_GAIN  # or noise in the acceptance rate would cause pauses
+        return self._times.best_length(acceptance, self._token_cost, least_gain=least_gain)
+
+    def _assume(self, tokens: float, acceptance: float = _USUAL_ACCEPTANCE) -> None:
+        self._accepted, self._verified = acceptance * tokens, tokens

@@ -1,0 +1,302 @@
+"""Speculative decoding with a draft model, at the first stage, for a session that runs alone.
+
+While a plain step is in flight, the draft model prefills what it lacks of the text. Once it has caught up, it drafts the number
+of tokens that gives the highest speed (`pipeline.speculation.draft_length`).
+
+While the other stages verify a draft, the draft model *drafts ahead*: it guesses the token that they will sample after it, and
+continues. If all that was right, the next draft is ready when the step is answered.
+
+It sees only a window at the end of the text, so its time and memory do not grow with the context. Passages from further back
+are drafted by prompt lookup.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+from weakref import WeakSet
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.pipeline.scheduling.pending_steps import PendingStep
+from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.speculation.step_times import StepTimes
+from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
+from meshinfer.wire.records import OpenSession
+from meshinfer.wire.steps import StepAnswer, StepControl
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+READ_TOKENS = 16
+"""Least number of tokens that it prefills at once, if there are as many."""
+MOST_READ_TOKENS = DRAFT_CHUNK_TOKENS
+"""Memory for longer prefill steps is not reserved for it."""
+READ_SECONDS = 0.05
+"""It prefills as many tokens at once as take about this time. More would take less time each, but an answer that arrives
+meanwhile waits longer."""
+LEAST_READ = 8
+"""Fewer are prefilled together with the next draft, so that the time of steps can be measured in between."""
+_NEW_WINDOW_TOKENS = 256
+"""A window begins with this many tokens, and grows to `DRAFT_WINDOW_TOKENS`. With more, each answer waits longer for drafts."""
+_SINK_TOKENS = 4
+"""The text's first tokens stay in every window, as attention sinks."""
+_IDLE_SHARE = 0.7
+"""Of the time in which the first stage waited for the latest step, what drafting ahead may take. With more, it delays answers."""
+_failed = WeakSet[Drafter | MtpHead]()
+
+
+@contextmanager
+def forgetting_on_error(drafter: Drafter | MtpHead) -> Generator[None]:
+    """An error of a draft model or an MTP head costs only draft tokens. The first one is a warning."""
+    try:
+        yield
+    except (MeshinferError, MemoryError, RuntimeError, ValueError) as error:  # MLX raises the last three
+        level = logging.DEBUG if drafter in _failed else logging.WARNING
+        log.log(level, "drafting failed, so decoding continues without draft tokens: %s", error)
+        _failed.add(drafter)
+        drafter.forget()
+
+
+def confidence_of(sample: Sample) -> float:
+    """The probability that the drafter gives its token."""
+    return math.exp(min(sample.logprob or 0.0, 0.0))
+
+
+def check_draft(length: DraftLength, drafted: Sequence[int], confidences: Sequence[float], answer: StepAnswer) -> None:
+    """Record a draft's outcome. The last sampled token also shows whether the first unverified one was right."""
+    sampled = [each.token_id for each in answer.tokens]
+    length.checked(min(len(drafted), len(sampled)), shared_length(list(drafted), sampled), confidences)
+
+
+class DraftSource:
+    """What the scheduler needs of a model that drafts tokens. This base class stands for an instance without one."""
+
+    has_model = False
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether the source has stopped drafting for a while, because that was not faster."""
+        return False
+
+    @property
+    def drafts_ahead(self) -> bool:
+        """Whether `read` would continue the draft that is in flight."""
+        return False
+
+    def speedup(self) -> float:
+        """The next step's expected speedup with this source's draft."""
+        return 1.0
+
+    def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
+        """Add the source's work on other stages to a step of the only session, whose text has `known_tokens` so far."""
+        del known_tokens
+        return control
+
+    def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether the source may compute on this stage before the session's next step."""
+        del session, tokens
+        return False
+
+    def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether enough of the session's text is uncached for `read`."""
+        del session, tokens
+        return False
+
+    def read(self, session: int, tokens: Sequence[int]) -> bool:
+        """Prefill a part of the session's text, if the source `is_behind`. Returns whether it did."""
+        del session, tokens
+        return False
+
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
+        del session, record, tokens
+        return ()
+
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+        """A step that samples was answered; after `seconds`, if that time is typical."""
+        del step, answer, seconds, after_rollback
+
+
+class Drafting(DraftSource):
+    """The draft model of an instance, and the session that it follows.
+
+    `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
+    `times`, `stops_early`: as for `DraftLength` and its `limit`.
+    """
+
+    has_model = True
+
+    def __init__(
+        self, draft: Drafter, *, is_alone: bool, times: StepTimes | None = None, stops_early: bool = True
+    ) -> None:
+        draft.forget()
+        self._draft, self._is_alone, self._stops_early = draft, is_alone, stops_early
+        self._length = DraftLength(times)
+        self._session = 0
+        self._chunk_tokens = READ_TOKENS
+        """Number of tokens that it prefills at once now."""
+        self._in_flight: Sequence[int] = ()
+        """Its draft for the step in flight, including tokens that were not worth verifying."""
+        self._confidences: list[float] = []
+        self._continue: Callable[[], None] | None = None
+        """Drafts ahead of the step in flight, until that is done."""
+        self._ahead: list[Sample] = []
+        """The tokens after that draft. Once the step is answered: those that follow the text, if any do."""
+        self._idle_seconds = 0.0
+        self._skipped = 0
+        """Number of tokens between the attention sinks and the rest of the window."""
+
+    @property
+    def is_pausing(self) -> bool:
+        return self._length.is_pausing
+
+    @property
+    def drafts_ahead(self) -> bool:
+        return self._continue is not None
+
+    def speedup(self) -> float:
+        return self._length.speedup()
+
+    def is_behind(self, session: int, tokens: Sequence[int]) -> bool:
+        if self._in_flight:  # its KV cache has these draft tokens, which may be accepted
+            return False
+        return (
+            self.is_wanted(session, tokens)
+            and self._guarded(lambda: self._draft.uncached(self._window(tokens)), 0) >= LEAST_READ
+        )
+
+    def read(self, session: int, tokens: Sequence[int]) -> bool:
+        if work := self._continue:
+            self._continue = None
+            self._guarded(work, None)
+            return True
+        return self.is_behind(session, tokens) and self._guarded(lambda: self._prefill(tokens), False)
+
+    def _prefill(self, tokens: Sequence[int]) -> bool:
+        began = time.perf_counter()
+        self._draft.prefill(self._window(tokens)[:-1], self._chunk_tokens)  # the last one gives the first draft token
+        seconds = time.perf_counter() - began
+        if seconds < READ_SECONDS / 2:
+            self._chunk_tokens = min(2 * self._chunk_tokens, MOST_READ_TOKENS)
+        elif seconds > READ_SECONDS:
+            self._chunk_tokens = max(self._chunk_tokens // 2, READ_TOKENS)
+        return True
+
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        return self._guarded(lambda: self._guess(session, record, tokens), ())
+
+    def _guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        generated = len(tokens) - len(record.token_ids)
+        left = record.max_new_tokens - generated
+        if left <= 1 or not self.is_wanted(session, tokens):
+            return ()
+        window = self._window(tokens)
+        # Without idle time a prefill delays the answer, so it waits until the answer is long enough to repay it.
+        if self._is_alone and READ_TOKENS < self._draft.uncached(window) <= READ_TOKENS * generated:
+            self.read(session, tokens)
+        # The last token must run, for its logits. After a draft that was cut short, this drops it from the KV cache.
+        behind = self._draft.uncached(window[:-1])
+        if behind >= READ_TOKENS or not (most := self._length.next(len(tokens))):
+            return ()
+        if most == 1 and behind > 1:  # catch up untimed, or the first draft after a pause would seem slow
+            self._draft.prefill(window, behind)
+        sampling, stops = replace(record.sampling, top_logprobs=0), record.stop_token_ids
+        prompt_tokens = len(record.token_ids) - record.emitted - self._skipped
+
+        def how(known: Sequence[int]) -> SampleInput:
+            return SampleInput(sampling, len(known) - prompt_tokens, known, max(0, prompt_tokens))
+
+        def goes_on(sample: Sample) -> bool:
+            self._confidences.append(confidence_of(sample))
+            return self._length.goes_on(self._confidences)
+
+        most = min(self._length.limit(most, stops_early=self._stops_early), left - 1)
+        drafted = [each.token_id for each in self._ahead]
+        self._confidences, self._ahead = [*map(confidence_of, self._ahead)], []
+        if not drafted or (len(drafted) < most and self._length.goes_on(self._confidences)):
+            began = time.perf_counter()
+            if further := self._draft.propose(window, most - len(drafted), how, stops, goes_on):
+                self._length.drafted(len(further), time.perf_counter() - began)
+            drafted, window = drafted + further, window + further
+        self._in_flight = drafted
+        count = self._length.worth_verifying(self._confidences) if self._confidences else len(drafted)
+        if count == len(drafted) > 0 and self._stops_early and self._draft.is_truncatable and not self._is_alone:
+            idle_tokens = min(self._length.tokens_within(_IDLE_SHARE * self._idle_seconds), left - count - 1)
+            self._continue = partial(self._draft_ahead, window, idle_tokens, how, stops) if idle_tokens > 0 else None
+        return drafted[: min(count, left - 1)]
+
+    def _draft_ahead(
+        self, known: list[int], most: int, how: Callable[[Sequence[int]], SampleInput], stops: Collection[int]
+    ) -> None:
+        def goes_on(sample: Sample) -> bool:
+            self._ahead.append(sample)
+            return not self._ahead[1:] or self._length.goes_on([*map(confidence_of, self._ahead[1:])])
+
+        self._draft.uncached(known[:-1])
+        if self._draft.can_follow(known, most) and len(known) + most <= DRAFT_WINDOW_TOKENS:
+            self._draft.propose(known, most, how, stops, goes_on)
+
+    def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
+        self._follow(session)
+        if self._length.is_paused(len(tokens)):
+            return False
+        return bool(self._in_flight) or self._guarded(lambda: self._slide(tokens), False)
+
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+        if not step.is_decode:
+            return
+        drafted, ahead = self._in_flight if step.sessions == [self._session] else (), self._ahead
+        if drafted:
+            check_draft(self._length, drafted, self._confidences, answer)
+        self._in_flight = ()
+        self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
+        if drafted and ahead and [each.token_id for each in answer.tokens] == [*drafted, ahead[0].token_id]:
+            self._ahead = ahead[1:]
+        if seconds is not None:
+            self._idle_seconds = seconds - (step.sent_at - step.issued_at)
+
+    def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
+        """A step of the session was answered; after `seconds`, if that time is typical."""
+        if self._in_flight:
+            self._length.checked(guesses, right, self._confidences)
+        self._in_flight, self._continue, self._ahead = (), None, []
+        if seconds is not None:
+            self._length.step_took(guesses, seconds, after_rollback)
+
+    def _guarded(self, work: Callable[[], T], after_error: T) -> T:
+        with forgetting_on_error(self._draft):
+            return work()
+        self._length.pause()
+        self._ahead = []
+        return after_error
+
+    def _window(self, tokens: Sequence[int]) -> list[int]:
+        """With the tokens that were drafted ahead, so that they stay in the KV cache."""
+        ahead = (each.token_id for each in self._ahead)
+        return [*tokens[:_SINK_TOKENS], *tokens[_SINK_TOKENS + self._skipped :], *ahead]
+
+    def _slide(self, tokens: Sequence[int]) -> bool:
+        """Begin a new window if this one is full, or far behind. Returns whether the draft model can follow it."""
+        if len(tokens) - self._skipped + MOST_DRAFTED <= DRAFT_WINDOW_TOKENS:
+            window = self._window(tokens)
+            is_near = self._draft.uncached(window) <= 1.5 * _NEW_WINDOW_TOKENS
+            if is_near and self._draft.can_follow(window, MOST_DRAFTED):
+                return True
+        self._skipped, self._ahead = max(0, len(tokens) - _NEW_WINDOW_TOKENS), []
+        self._draft.forget()
+        return self._draft.can_follow(self._window(tokens), MOST_DRAFTED)
+
+    def _follow(self, session: int) -> None:
+        if session != self._session:
+            self._session, self._skipped, self._continue, self._ahead = session, 0, None, []
+            self._draft.forget()
+            self._length.begin()

@@ -1,0 +1,1 @@
+"""Images in a prefill: their positions, their encoding and their features. Read `image_encoding` first."""

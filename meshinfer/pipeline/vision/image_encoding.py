@@ -1,0 +1,209 @@
+"""Gets the features that the first stage needs to prefill images: it asks origins for the files and runs the vision encoder.
+
+    a session's next image ── its features are kept ──────────────────────────────────────────────▶ prefill
+      └─ `ImageWanted` ──▶ its file arrives ──▶ the prefill reaches it ──▶ encode, slice by slice ──▶ prefill
+
+Only positions that this stage computes count. So an image within a cache hit, or one that the stage replays or skips in a
+failover, is neither sent nor encoded. A session has one file here at a time, and one image is encoded at a time. The scheduler
+treats a slice like a prefill chunk of its session.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Collection, Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+
+from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMemory
+from meshinfer.engine.interface import Features, VisionEncoder
+from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.pipeline.vision.image_positions import span_of
+from meshinfer.wire.images import Image, PromptImage
+from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, LayoutReply, SessionFailed
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class _Reader:
+    """A running session with images."""
+
+    session: ScheduledSession
+    adds_features: bool
+    """Other sessions may use the features that it computes."""
+    wanted: PromptImage | None = None
+    """Its next image without features. Its origin was asked for the file."""
+    file: Image | None = None
+    is_due: bool = False
+    """Its prefill has reached `wanted`."""
+
+
+class ImageEncoding:
+    """The images of the running sessions of an instance.
+
+    Args:
+        stage: the first one.
+        busy: a context for each call of the encoder, which may take much longer than a step.
+    """
+
+    def __init__(self, stage: PipelineStage, busy: Callable[[], AbstractContextManager[object]]) -> None:
+        self._stage, self._cache, self._busy = stage, stage.feature_cache, busy
+        self._readers: dict[int, _Reader] = {}
+        """By session number."""
+        self._encoding: tuple[int, Generator[None, None, None]] | None = None
+        """The session whose image is being encoded, and the remaining slices."""
+
+    def __bool__(self) -> bool:
+        """Whether a running session has images."""
+        return bool(self._readers)
+
+    @property
+    def encoding(self) -> Collection[int]:
+        """The session whose image is being encoded, if there is one."""
+        return self._encoding[:1] if self._encoding else ()
+
+    def layout(self, ask: AskLayout) -> LayoutReply | SessionFailed:
+        """The reply to an origin."""
+        try:
+            with self._encoder() as encoder:
+                return LayoutReply(ask.session_id, encoder.layout(ask.width, ask.height))
+        except MeshinferError as error:
+            return SessionFailed(ask.session_id, error.code, str(error)[:2048])
+
+    def add(self, session: ScheduledSession) -> None:
+        if session.record.images:
+            self._readers[session.number] = _Reader(session, _shares_features(session))
+
+    def remove(self, number: int) -> None:
+        if number in self.encoding:
+            self._end_encoding()
+        if self._readers.pop(number, None):
+            self._cache.hold(number, None)
+
+    def forget_all(self) -> None:
+        """Drop all features. The sessions that run now add none."""
+        self._cache.forget_all()
+        for reader in self._readers.values():
+            reader.adds_features = False
+
+    def arrived(self, record: ImageFile, channel: Channel) -> None:
+        """Take a file from an origin. It is ignored if its session has ended or has got the features meanwhile."""
+        for reader in self._readers.values():
+            is_own = reader.session.channel is channel and reader.session.record.session_id == record.session_id
+            if is_own and reader.wanted and reader.wanted.digest == record.image.digest:
+                reader.file = record.image
+
+    def update(self, positions: Mapping[int, int]) -> Collection[int]:
+        """Hold features and ask for files. Returns the sessions that can neither prefill nor encode now.
+
+        Args:
+            positions: for each session that takes turns at computing a prompt on this stage, where it continues.
+        """
+        for number, reader in self._readers.items():
+            if number in positions:
+                self._look_ahead(reader, positions[number])
+            elif number not in self.encoding:
+                reader.is_due = False
+                self._cache.hold(number, None)
+        can_begin = not self._encoding and self._cache.has_room
+        due = ((number, reader) for number, reader in self._readers.items() if reader.is_due)
+        return {number for number, reader in due if not (number in self.encoding or (can_begin and reader.file))}
+
+    def is_due(self, number: int) -> bool:
+        """Whether the session's turn is for `encode`."""
+        return number in self._readers and self._readers[number].is_due
+
+    def most_tokens(self, number: int, positions: range, *, computes: bool) -> int:
+        """How many of `positions` one step may have: those of one image, whose features are here if this stage `computes`."""
+        if (reader := self._readers.get(number)) is None:
+            return len(positions)
+        ahead = _ahead(reader, positions.start)
+        if ahead and (not computes or self._has_features(reader, ahead[0])):
+            del ahead[0]
+        return min(len(positions), span_of(ahead[0]).start - positions.start) if ahead else len(positions)
+
+    def encode_until(self, number: int, deadline: float, clock: Callable[[], float]) -> MeshinferError | None:
+        """Run slices for a session while it `is_due`. Returns the error if its image cannot be encoded."""
+        try:
+            while self.is_due(number) and clock() < deadline:
+                self.encode(number)
+        except EngineFault:
+            raise  # the session continues on another device
+        except MeshinferError as error:
+            return error
+        return None
+
+    def encode(self, number: int) -> None:
+        """Run one slice for a session that `is_due`.
+
+        Raises:
+            MeshinferError: its image cannot be encoded. The caller removes the session.
+        """
+        with self._encoder() as encoder:
+            self._encoding = self._encoding or (number, self._slices(encoder, self._readers[number]))
+            if next(self._encoding[1], True):
+                self._end_encoding()
+
+    def _slices(self, encoder: VisionEncoder, reader: _Reader) -> Generator[None, None, None]:
+        image, file = reader.wanted, reader.file
+        assert image is not None
+        assert file is not None
+        if hashlib.sha256(file.data).digest() != image.digest:
+            raise BadInput("an image's file does not match its digest")
+        if encoder.layout(file.width, file.height).runs != image.runs:
+            raise BadInput("an image's tokens in the prompt do not match its size", do="send the request again")
+        self._cache.make_room()
+        features: Features = yield from encoder.encode(file)
+        self._cache.add(reader.session.number, image, features, is_shared=reader.adds_features)
+        reader.wanted, reader.file, reader.is_due = None, None, False
+        log.info("session %d: encoded an image of %d × %d pixels", reader.session.number, file.width, file.height)
+
+    def _end_encoding(self) -> None:
+        assert self._encoding is not None
+        (_, slices), self._encoding = self._encoding, None
+        slices.close()
+        self._stage.release_buffers()
+
+    def _look_ahead(self, reader: _Reader, position: int) -> None:
+        session, ahead = reader.session, _ahead(reader, position)
+        reached = ahead[0] if ahead and position in span_of(ahead[0]) else None
+        reader.is_due = reached is not None and not self._has_features(reader, reached)
+        self._cache.hold(session.number, None if reader.is_due else reached)
+        wanted = next((image for image in ahead if not self._has_features(reader, image)), None)
+        if wanted is not reader.wanted:
+            reader.wanted, reader.file = wanted, None
+            if wanted is not None:
+                send_record(session.channel, ImageWanted(session.record.session_id, wanted.digest))
+
+    def _has_features(self, reader: _Reader, image: PromptImage) -> bool:
+        return self._cache.has(reader.session.number, image, shares=_shares_features(reader.session))
+
+    @contextmanager
+    def _encoder(self) -> Generator[VisionEncoder]:
+        """The encoder, with its errors as MeshinferError."""
+        if self._stage.vision is None:
+            raise BadInput("this instance has no vision encoder")
+        try:
+            with self._busy():
+                yield self._stage.vision
+        except MeshinferError:
+            raise
+        except MemoryError as error:
+            raise OutOfMemory("the vision encoder ran out of memory", do="send a smaller image") from error
+        except Exception as error:  # in an image library: ending the runner would fail every session, in every retry
+            log.exception("the vision encoder failed")
+            raise MeshinferError(f"the vision encoder failed: {error!r}") from error
+
+
+def _shares_features(session: ScheduledSession) -> bool:
+    """Features have no salt, so a hit would tell a client that somebody else has sent the same image."""
+    return session.record.shares_caches and not session.record.cache_salt
+
+
+def _ahead(reader: _Reader, position: int) -> list[PromptImage]:
+    """The session's images that have positions from this one on."""
+    return [image for image in reader.session.record.images if span_of(image).stop > position]
