@@ -46,8 +46,8 @@ from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import exit_on_thread_resource_error, pause
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import Engine, find_engine
-from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
-from meshinfer.engine.mlx.platform import Platform, prepare_process
+from meshinfer.engine.mlx.machine.cuda import spare_the_gpu, use_cuda
+from meshinfer.engine.mlx.machine.platform import Platform, prepare_process
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.formats.gguf import stored_gguf
@@ -422,7 +422,7 @@ def _template(file: Path) -> str:
 
 def _tokenizer(directory: Path) -> str:
     os.environ["HF_HUB_OFFLINE"] = "1"  # transformers would ask the hub about some models, but all is in the directory
-    from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
+    from meshinfer.engine.mlx.loading.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
 
     build_tokenizer(directory)
     return json.dumps({"built": True})

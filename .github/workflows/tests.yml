@@ -50,7 +50,7 @@ jobs:
         run: ./scripts/test --quick
       - name: Experts on disk
         if: ${{ !cancelled() }}
-        run: ./scripts/test tests/engine/mlx/test_expert_cache.py
+        run: ./scripts/test tests/engine/mlx/experts/test_expert_cache.py
       - name: Self-test
         if: ${{ !cancelled() }} # its report helps most when the tests have failed
         run: .venv/bin/meshinfer doctor --self-test

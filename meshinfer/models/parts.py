@@ -9,7 +9,7 @@
 The node of a further GPU has parts of its own, with `.GPU-…` after the digits: only one process can keep track of a part.
 
 The engine reads such a directory like a whole model, as long as it reads no hole. `files/stored-ranges` lists what is there,
-and `engine.mlx.loader` reads nothing else. While pieces arrive, the list is renewed several times a second, so that layers can be
+and `engine.mlx.loading.loader` reads nothing else. While pieces arrive, the list is renewed several times a second, so that layers can be
 loaded before the last one is here.
 
 A node that begins with a part of a tensor group has `grouped/` instead of `files/`. Its weight files are grouped

@@ -14,7 +14,7 @@ from meshinfer.base.ids import SessionId
 from meshinfer.wire.steps import SessionStart
 
 if TYPE_CHECKING:
-    from meshinfer.engine.mlx.cache_entry import Entry
+    from meshinfer.engine.mlx.caches.cache_entry import Entry
     from meshinfer.pipeline.caching.replay_log import ReplayLog
 
 KEPT_SECONDS = 20.0

@@ -7,7 +7,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from meshinfer.engine.mlx.buffers import from_bytes
+from meshinfer.engine.mlx.distributed.buffers import from_bytes
 from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.pipeline.caching.replay_log import ReplayLog, StepTensors
 

@@ -251,7 +251,10 @@ def _obstacle(gpu: Gpu, least_driver: int, *, has_build: bool) -> UnusedGpu | No
     elif gpu.driver < least_driver:
         why, do = f"its driver has version {gpu.driver:g}", f"install NVIDIA's driver {least_driver} or newer"
     elif not has_build:
-        why, do = "MLX's CPU build is installed", f"run `{sys.executable} -m meshinfer.engine.mlx.cuda`, then restart"
+        why, do = (
+            "MLX's CPU build is installed",
+            f"run `{sys.executable} -m meshinfer.engine.mlx.machine.cuda`, then restart",
+        )
     else:
         return None
     return UnusedGpu(f"{gpu} is not used by MLX: {why}", do)

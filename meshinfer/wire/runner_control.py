@@ -243,7 +243,7 @@ class Heartbeat:
     kept_bytes: Annotated[int, at_least(0)] = 0
     """Memory for sessions that may be reopened: caches of interrupted sessions, outputs of running ones."""
     computing_seconds: Annotated[float, finite(0)] = 0.0
-    """The same as `step_seconds` on the clock of speed probes (`engine.mlx.platform.Platform.timer`)."""
+    """The same as `step_seconds` on the clock of speed probes (`engine.mlx.machine.platform.Platform.timer`)."""
     prompt_seconds: Annotated[float, finite(0)] = 0.0
     """Duration of the longest prefill step so far; before the first one, of a warm-up step; 0 if there was neither."""
     prompt_tokens: Annotated[int, at_least(0)] = 0

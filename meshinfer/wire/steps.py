@@ -6,7 +6,7 @@ own sessions (`pipeline.stage`). The last stage answers every step, so that the 
 the answer to a decode step contains the tokens.
 
 **Batch layout.** The first stage also numbers each padded batch cache, and sends the operations on them (the *cache log*). They
-add nothing to the rows, but MLX stages of earlier releases cannot run without them. Only `engine.mlx.kv_cache` applies them.
+add nothing to the rows, but MLX stages of earlier releases cannot run without them. Only `engine.mlx.caches.kv_cache` applies them.
 
 **Prefix cache** (`pipeline.caching.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.

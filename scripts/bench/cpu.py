@@ -133,14 +133,14 @@ def _llama_cpp(programs: Path, model: Path, context: int) -> dict[str, float]:
 
 def _meshinfer(model: Path, context: int) -> dict[str, float]:
     """A seat's own stage and caches, as a runner steps them."""
-    from meshinfer.engine.mlx.platform import prepare_process
+    from meshinfer.engine.mlx.machine.platform import prepare_process
 
     platform = prepare_process(build=True)
     import mlx.core as mx
     import numpy as np
 
-    from meshinfer.engine.mlx.captured_steps import CapturedSteps
-    from meshinfer.engine.mlx.loader import load_seat
+    from meshinfer.engine.mlx.loading.loader import load_seat
+    from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
 
     seat = load_seat(model, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights, kv_format="f16")
 
@@ -164,14 +164,14 @@ def _meshinfer(model: Path, context: int) -> dict[str, float]:
 
 def _mlx_lm(model: Path, context: int, *, kernels: bool) -> dict[str, float]:
     if kernels:
-        from meshinfer.engine.mlx.platform import prepare_process
+        from meshinfer.engine.mlx.machine.platform import prepare_process
 
         prepare_process(build=True)
     import mlx.core as mx
     from mlx_lm.models.cache import make_prompt_cache
     from mlx_lm.utils import load_model
 
-    from meshinfer.engine.mlx.loader import model_classes
+    from meshinfer.engine.mlx.loading.loader import model_classes
 
     mx.disable_compile()
     loaded, config = load_model(model, get_model_classes=model_classes)  # mlx-lm has no layers for GGUF's blocks

@@ -239,13 +239,13 @@ def compare_texts(llama: Path, kinds: list[str], directory: Path) -> None:
 
 def answer(folder: Path, prompt: str, count: int) -> str:
     """Greedy continuation by a seat's own stage."""
-    from meshinfer.engine.mlx.platform import prepare_process  # noqa: PLC0415
+    from meshinfer.engine.mlx.machine.platform import prepare_process  # noqa: PLC0415
 
     platform = prepare_process(build=True)
     import mlx.core as mx  # noqa: PLC0415
     from tokenizers import Tokenizer  # noqa: PLC0415
 
-    from meshinfer.engine.mlx.loader import load_seat  # noqa: PLC0415
+    from meshinfer.engine.mlx.loading.loader import load_seat  # noqa: PLC0415
 
     seat = load_seat(folder, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights)
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))

@@ -17,7 +17,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import TYPE_CHECKING, Any, get_args
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.topology.kv_format import KvFormat
 from scripts.bench.tables import header, row, spread
@@ -71,7 +71,7 @@ def stage_and_text(directory: Path, count: int) -> tuple[Stage, list[int]]:
     platform = prepare_process(build=True)
     from tokenizers import Tokenizer
 
-    from meshinfer.engine.mlx.loader import load_seat
+    from meshinfer.engine.mlx.loading.loader import load_seat
 
     seat = load_seat(directory, 0, None, computes_float32=platform.is_cpu, keeps_weights=platform.keeps_weights)
     text = " ".join(topics["specialnames"].split())

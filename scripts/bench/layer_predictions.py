@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, get_args
 
-from meshinfer.engine.mlx.platform import Platform, prepare_process
+from meshinfer.engine.mlx.machine.platform import Platform, prepare_process
 
 prepare_process(build=True)  # before MLX is imported
 
@@ -30,11 +30,11 @@ from mlx import nn
 from mlx.utils import tree_flatten
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.captured_steps import CapturedSteps
-from meshinfer.engine.mlx.describe import describe_model
-from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.engine.mlx.speed import RUNNER_GRAPHS, measure_speeds
+from meshinfer.engine.mlx.loading.describe import describe_model
+from meshinfer.engine.mlx.loading.loader import load_seat
+from meshinfer.engine.mlx.machine.speed import RUNNER_GRAPHS, measure_speeds
 from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard, with_kv_format

@@ -31,7 +31,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import StepControl
@@ -49,7 +49,7 @@ def write_mixture(directory: Path, experts: int) -> Path:
     from mlx.utils import tree_flatten, tree_map_with_path
     from mlx_lm.models import qwen3_5_moe
 
-    from meshinfer.engine.mlx.draft_vocabulary import LOW_IDS
+    from meshinfer.engine.mlx.drafting.draft_vocabulary import LOW_IDS
 
     text = linear_attention.SHAPE["text_config"] | {
         "num_hidden_layers": HYBRID_MOE.layers, "vocab_size": 248_320, "num_attention_heads": HYBRID_MOE.heads,

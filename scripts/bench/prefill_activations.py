@@ -26,7 +26,7 @@ import gguf
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.system.cpu import thread_count
 from scripts.bench import assets
@@ -108,7 +108,7 @@ def loaded(source: Path, file: Path) -> nn.Module:
 
     from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
     from meshinfer.engine.mlx.gguf.layers import use_blocks
-    from meshinfer.engine.mlx.loader import model_classes
+    from meshinfer.engine.mlx.loading.loader import model_classes
 
     def path(tensor: Any) -> str:
         layer, name = re.fullmatch(r"(?:blk(\.\d+)\.)?(\w+)\.weight", tensor.name).groups()  # type: ignore[union-attr]

@@ -69,13 +69,13 @@ def compare_streams(llama: Path, files: dict[str, Path], threads: list[str], rou
 
 def decode_batches(folder: Path, streams: list[int]) -> list[float]:
     """Tokens per second of a seat's own stage, for each number of rows. It is the mean, as in `llama-batched-bench`."""
-    from meshinfer.engine.mlx.platform import prepare_process
+    from meshinfer.engine.mlx.machine.platform import prepare_process
 
     platform = prepare_process(build=True)
     import mlx.core as mx
 
-    from meshinfer.engine.mlx.captured_steps import CapturedSteps
-    from meshinfer.engine.mlx.loader import load_seat
+    from meshinfer.engine.mlx.loading.loader import load_seat
+    from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
 
     stage = load_seat(
         folder, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights, kv_format="f16"

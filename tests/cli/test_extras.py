@@ -107,7 +107,7 @@ def test_images_need_none_of_the_libraries_that_the_command_leaves_out(tmp_path:
         vision_models.write_model(tmp_path / name, name)
     program = (
         f"import sys, pathlib; sys.modules.update(dict.fromkeys({LEFT_OUT.split()}));"
-        "from meshinfer.engine.mlx.platform import prepare_process; platform = prepare_process(only_models=True);"
+        "from meshinfer.engine.mlx.machine.platform import prepare_process; platform = prepare_process(only_models=True);"
         "from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder;"
         "from tests.engine.mlx.vision_models import noise_image;"
         "[list(MlxVisionEncoder(path, platform).encode(noise_image(50, 30))) for path in pathlib.Path(sys.argv[1]).iterdir()]"

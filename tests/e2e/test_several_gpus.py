@@ -39,7 +39,7 @@ ENGINE = """
 import os, sys
 
 if "meshinfer.runner" in sys.orig_argv:
-    from meshinfer.engine.mlx import platform
+    from meshinfer.engine.mlx.machine import platform
 
     def load_libraries(*, build):
         assert platform.use_cuda()

@@ -91,7 +91,7 @@ def reference(source: Path, file: bytes, question: str, tokens: int) -> tuple[st
 
 def _print_reference(source: str, question: str, tokens: str) -> None:
     """In a process of its own, because the CPU kernels load before MLX. Without them a picture takes minutes."""
-    from meshinfer.engine.mlx.platform import prepare_process
+    from meshinfer.engine.mlx.machine.platform import prepare_process
 
     prepare_process()
     import mlx.core as mx

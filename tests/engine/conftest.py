@@ -19,7 +19,7 @@ import pytest
 from filelock import FileLock
 
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 
 with suppress(CannotBuild):  # then these tests run on MLX's own operations, and test_levels.py reports it
     build_library()

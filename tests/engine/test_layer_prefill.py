@@ -15,13 +15,13 @@ from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.caches.blocks import BlockNames
 from meshinfer.engine.interface import EngineStage
 from meshinfer.engine.llama.cuts import legal_cuts
-from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.models.formats.gguf import read_header
 from tests import slow_except
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.test_blocks import WITH_BLOCKS, Payloads, Stages, blocks_of, text_of
 from tests.engine.mlx import vlm_models
-from tests.engine.mlx.test_kv_export import FAMILIES, compute, stepper_of, whole
+from tests.engine.mlx.caches.test_kv_export import FAMILIES, compute, stepper_of, whole
 
 TEXT = [token % 90 + 3 for token in text_of(1, 170)]
 FIRST_TURN, SECOND_TURN = (0, 64, 128, 140), (140, 169, 170)

@@ -17,10 +17,10 @@ import pytest
 
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.library import lc
-from meshinfer.engine.mlx import headers
-from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.engine.mlx.tensor_uses import recorded_tensors
+from meshinfer.engine.mlx.loading import headers
+from meshinfer.engine.mlx.loading.loader import load_seat
+from meshinfer.engine.mlx.loading.tensor_uses import recorded_tensors
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.serving.machine.facts import mlx_channels
 from meshinfer.system import llama_binding, nvidia
 from meshinfer.system.c_runtime import mapped_zeros, runtime_advice

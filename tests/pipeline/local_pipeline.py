@@ -12,10 +12,10 @@ from mlx import nn
 from mlx_lm.generate import BatchGenerator
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
-from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.loading.loader import LoadedSeat
+from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
-from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model

@@ -17,11 +17,11 @@ from mlx import nn
 from mlx.utils import tree_map
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
-from meshinfer.engine.mlx import loader
-from meshinfer.engine.mlx.loader import open_model
+from meshinfer.engine.mlx.loading import loader
+from meshinfer.engine.mlx.loading.loader import open_model
+from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
-from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage

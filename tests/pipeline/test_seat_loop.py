@@ -9,7 +9,7 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.mlx import loader
+from meshinfer.engine.mlx.loading import loader
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.pipeline.connections.channel import Channel

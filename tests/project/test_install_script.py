@@ -75,7 +75,7 @@ def test_a_gpu_is_prepared_and_a_failure_there_leaves_the_cpu(machine: Machine) 
     machine.python.write_text('#!/bin/sh\necho "$*" >&2\nexit 1\n')
     installed = machine.run(machine.checkout / "scripts" / "install")
     assert installed.returncode == 0
-    assert "-m meshinfer.engine.mlx.cuda\nGoing on with the CPU." in installed.stderr
+    assert "-m meshinfer.engine.mlx.machine.cuda\nGoing on with the CPU." in installed.stderr
 
 
 def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: Machine) -> None:

@@ -28,7 +28,7 @@ UNLIMITED = resource.RLIM_INFINITY
     "start",
     [
         "from meshinfer.cli import main; sys.argv[1:] = ['--help']; main()",
-        "from meshinfer.engine.mlx.platform import prepare_process; prepare_process(only_models=True)",
+        "from meshinfer.engine.mlx.machine.platform import prepare_process; prepare_process(only_models=True)",
     ],
     ids=["command", "runner"],
 )

@@ -64,7 +64,7 @@ def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
 
 def _cpu_build() -> metadata.Distribution:
     """The package mlx-cpu from the engine's cache: the installed one has lost its library to the CUDA build."""
-    done = run_tool(module_command("meshinfer.engine.mlx.cuda", "--cpu-build"))
+    done = run_tool(module_command("meshinfer.engine.mlx.machine.cuda", "--cpu-build"))
     for distribution in metadata.distributions(name="mlx-cpu", path=[done.stdout]) if done.returncode == 0 else ():
         return distribution
     raise Refused("MLX's CPU build is not on this machine", do="share again when the package index can be reached")

@@ -1,6 +1,6 @@
 """NumPy arrays as the tensors of a frame, in the encodings of `topology.activation_encoding`.
 
-`engine.mlx.activations` writes the same bytes, so neighbouring stages may have different engines. NumPy has no bfloat16: it is
+`engine.mlx.distributed.activations` writes the same bytes, so neighbouring stages may have different engines. NumPy has no bfloat16: it is
 the upper half of a float32.
 """
 

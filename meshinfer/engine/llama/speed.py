@@ -1,6 +1,6 @@
 """Measures how fast llama.cpp runs layers on one device: the fields of `NodeSpeed`, for each format of weights.
 
-MLX's probe (`engine.mlx.speed`) times the same steps, so the planner can compare the engines. Random models are loaded and run as in
+MLX's probe (`engine.mlx.machine.speed`) times the same steps, so the planner can compare the engines. Random models are loaded and run as in
 a seat. Overheads, attention and recurrences do not depend on the weights' format, and are measured once.
 
 | measured | gives |

@@ -1,1 +1,4 @@
-"""The MLX engine: loading, stages, KV caches, sampling and CPU kernels."""
+"""The MLX engine. Read `engine` first, then `stepping`, which runs a step on the layers of a `stage`.
+
+`loading` builds those layers, `caches` has their KV caches, and `sampling` turns logits into tokens. `cpu` has our kernels.
+"""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
-from meshinfer.engine.mlx.platform import Platform, prepare_process
+from meshinfer.engine.mlx.machine.platform import Platform, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.embedders import embedder_settings
 from meshinfer.models.formats.filenames import CONFIG
@@ -25,8 +25,8 @@ from meshinfer.system.memory import map_large_blocks
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
-    from meshinfer.engine.mlx.draft_model import DraftModel
-    from meshinfer.engine.mlx.loader import LoadedSeat, LoadObserver
+    from meshinfer.engine.mlx.drafting.draft_model import DraftModel
+    from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver
     from meshinfer.engine.mlx.stepping import Stepper
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
@@ -70,7 +70,7 @@ class MlxEngine(Engine):
 
     def check(self, directory: Path) -> None:
         _prepared()
-        from meshinfer.engine.mlx.loader import check_runs
+        from meshinfer.engine.mlx.loading.loader import check_runs
 
         if embedder_settings(directory) is None:
             check_runs(directory)
@@ -79,8 +79,8 @@ class MlxEngine(Engine):
         self, directory: Path, model_id: ModelId, digest: str = ""
     ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
         _prepared()
-        from meshinfer.engine.mlx.describe import describe_with_uses
         from meshinfer.engine.mlx.embedding.describe import describe_embedder
+        from meshinfer.engine.mlx.loading.describe import describe_with_uses
 
         if settings := embedder_settings(directory, model_id):
             return describe_embedder(directory, settings, model_id, digest)
@@ -90,17 +90,17 @@ class MlxEngine(Engine):
         self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
         platform = _prepared()
-        from meshinfer.engine.mlx.memory_trial import TRIAL_SECONDS, try_memory
-        from meshinfer.engine.mlx.speed import measure_speeds
+        from meshinfer.engine.mlx.machine.memory_trial import TRIAL_SECONDS, try_memory
+        from meshinfer.engine.mlx.machine.speed import measure_speeds
 
         measured = measure_speeds(kinds, platform, seconds - (TRIAL_SECONDS if memory_bytes else 0.0))
         return measured, try_memory(memory_bytes) if memory_bytes else None
 
     def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Stepper:
         platform = _prepared()
-        from meshinfer.engine.mlx.loader import load_seat
-        from meshinfer.engine.mlx.memory import bound_freed_buffers, read_memory
-        from meshinfer.engine.mlx.mtp_head import load_head
+        from meshinfer.engine.mlx.drafting.mtp_head import load_head
+        from meshinfer.engine.mlx.loading.loader import load_seat
+        from meshinfer.engine.mlx.machine.memory import bound_freed_buffers, read_memory
         from meshinfer.engine.mlx.stepping import Stepper
         from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 
@@ -145,7 +145,7 @@ class MlxEngine(Engine):
     def load_embedder(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Embedder:
         platform = _prepared()
         from meshinfer.engine.mlx.embedding.embedder import load_embedder
-        from meshinfer.engine.mlx.memory import bound_freed_buffers
+        from meshinfer.engine.mlx.machine.memory import bound_freed_buffers
 
         bound_freed_buffers(0 if platform.is_cpu else _FREED_BUFFERS_BYTES // 4)
         embedder = load_embedder(Path(load.model_path), load.placement.model_id, platform, progress, files_pending)
@@ -169,7 +169,7 @@ class MlxEngine(Engine):
 
     def reporting_out_of_memory(self) -> AbstractContextManager[None]:
         _prepared()
-        from meshinfer.engine.mlx.memory import reporting_out_of_memory
+        from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
 
         return reporting_out_of_memory()
 
@@ -185,8 +185,8 @@ class MlxEngine(Engine):
 
     def _drop_draft(self, stepper: Stepper) -> None:
         """Free the draft model or the MTP head. A seat never has both."""
-        from meshinfer.engine.mlx.memory import wire_weights
-        from meshinfer.engine.mlx.mtp_head import MlxMtpHead
+        from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
+        from meshinfer.engine.mlx.machine.memory import wire_weights
 
         if isinstance(stepper.mtp, MlxMtpHead):
             stepper.mtp.release()
@@ -195,7 +195,7 @@ class MlxEngine(Engine):
         wire_weights(self._weight_bytes)  # otherwise KV caches would be wired in its place
 
     def _bound_queued_work(self, load: LoadSeat) -> None:
-        from meshinfer.engine.mlx.memory import bound_queued_work
+        from meshinfer.engine.mlx.machine.memory import bound_queued_work
 
         if load.working_bytes and not _prepared().is_cpu:
             bound_queued_work(self._loaded_bytes + self._tower_bytes + load.working_bytes)
@@ -221,8 +221,8 @@ def _freed_buffers_bytes(platform: Platform, load: LoadSeat, weight_bytes: int) 
 
 def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress: LoadObserver) -> DraftModel | None:
     """Load the draft model. The seat also works without it, so an error is only logged."""
-    from meshinfer.engine.mlx.draft_model import DraftModel
-    from meshinfer.engine.mlx.loader import load_seat
+    from meshinfer.engine.mlx.drafting.draft_model import DraftModel
+    from meshinfer.engine.mlx.loading.loader import load_seat
 
     directory = Path(load.draft_path)
     try:

@@ -22,7 +22,7 @@ from meshinfer.engine import cpu_sampling, interface, sampling_filters
 from meshinfer.engine.cpu_sampling import BLOCK, checked_size, noise_count, not_numbers, sample_rows, token_seed
 from meshinfer.engine.interface import Sample, SampleInput
 from meshinfer.engine.mlx.graph_sampling import random_choice, weights_of
-from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.sampling_filters import applies_xtc, latest, token_flags, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 

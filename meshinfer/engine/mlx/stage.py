@@ -34,10 +34,9 @@ from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine.mlx.kv_format import using_format
-from meshinfer.engine.mlx.recurrences import Recurrences
-from meshinfer.engine.mlx.step_images import ImageHooks, StepImages
-from meshinfer.engine.mlx.structure import (
+from meshinfer.engine.mlx.caches.kv_format import using_format
+from meshinfer.engine.mlx.drafting.recurrences import Recurrences
+from meshinfer.engine.mlx.loading.structure import (
     KNOWN_CACHES,
     NotSplittable,
     Structure,
@@ -47,6 +46,7 @@ from meshinfer.engine.mlx.structure import (
     layers_of,
     override_call,
 )
+from meshinfer.engine.mlx.steps.step_images import ImageHooks, StepImages
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.frames import TensorSpec
 

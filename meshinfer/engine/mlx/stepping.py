@@ -1,6 +1,6 @@
 """The MLX half of a stage: it runs the layers on mlx-lm's caches. `pipeline.stage` has the engine-independent half.
 
-Sessions that decode together share one padded batch cache (`engine.mlx.kv_cache`). A decode step runs in one of four ways:
+Sessions that decode together share one padded batch cache (`engine.mlx.caches.kv_cache`). A decode step runs in one of four ways:
 
     CPU   a captured graph (`captured_steps`), a graph that was built ahead (`next_step`), or a new graph
     GPU   submitted without waiting, perhaps before the scheduler has issued it (`gpu_steps`)
@@ -27,18 +27,10 @@ from mlx_lm.models.cache import (
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.interface import CacheSize, MemoryReading
-from meshinfer.engine.mlx.activations import decode_activations, encode_activations
-from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
-from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
-from meshinfer.engine.mlx.cache_entry import Entry, cut_entry
-from meshinfer.engine.mlx.cache_parts import is_truncatable
-from meshinfer.engine.mlx.captured_steps import CapturedSteps
-from meshinfer.engine.mlx.cpu.fallbacks import FallbackLog
-from meshinfer.engine.mlx.draft_model import DraftModel
-from meshinfer.engine.mlx.expert_cache import without_reads
-from meshinfer.engine.mlx.gpu_steps import GpuSteps
-from meshinfer.engine.mlx.kv_cache import CacheTable
-from meshinfer.engine.mlx.kv_export import (
+from meshinfer.engine.mlx.caches.cache_entry import Entry, cut_entry
+from meshinfer.engine.mlx.caches.cache_parts import is_truncatable
+from meshinfer.engine.mlx.caches.kv_cache import CacheTable
+from meshinfer.engine.mlx.caches.kv_export import (
     Layout,
     block_format_of,
     export_payloads,
@@ -46,17 +38,25 @@ from meshinfer.engine.mlx.kv_export import (
     layout_of,
     lazily_filled,
 )
-from meshinfer.engine.mlx.kv_format import narrow
-from meshinfer.engine.mlx.layer_prefill import MlxLayerPrefill
-from meshinfer.engine.mlx.loader import LoadedSeat
-from meshinfer.engine.mlx.memory import read_memory, reporting_out_of_memory
-from meshinfer.engine.mlx.mtp_head import MlxMtpHead
-from meshinfer.engine.mlx.next_step import NextStep
-from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.caches.kv_format import narrow
+from meshinfer.engine.mlx.caches.snapshots import MlxSnapshot, needs_snapshots, take_snapshot
+from meshinfer.engine.mlx.cpu.fallbacks import FallbackLog
+from meshinfer.engine.mlx.distributed.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.distributed.all_reduce import MlxSums, open_mlx_sums
+from meshinfer.engine.mlx.distributed.buffers import from_bytes, spec_of, to_bytes
+from meshinfer.engine.mlx.distributed.tensor_group import Exchange
+from meshinfer.engine.mlx.drafting.draft_model import DraftModel
+from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
+from meshinfer.engine.mlx.experts.expert_cache import without_reads
+from meshinfer.engine.mlx.loading.loader import LoadedSeat
+from meshinfer.engine.mlx.machine.memory import read_memory, reporting_out_of_memory
+from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
-from meshinfer.engine.mlx.snapshots import MlxSnapshot, needs_snapshots, take_snapshot
-from meshinfer.engine.mlx.step_images import StepImages
-from meshinfer.engine.mlx.tensor_group import Exchange
+from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
+from meshinfer.engine.mlx.steps.gpu_steps import GpuSteps
+from meshinfer.engine.mlx.steps.layer_prefill import MlxLayerPrefill
+from meshinfer.engine.mlx.steps.next_step import NextStep
+from meshinfer.engine.mlx.steps.step_images import StepImages
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import VlmModel
 from meshinfer.pipeline.connections.all_reduce import RankExchange

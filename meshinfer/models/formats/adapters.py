@@ -2,7 +2,7 @@
 
 The base weights stay as they are, because quantising them again would round most of an adapter's changes away. The
 adapter's tensors become a further weight file, and its settings become a key of `config.json`. So the model's digest
-covers both, and nodes fetch the tensors of their layers like all others. `engine.mlx.adapters` applies them.
+covers both, and nodes fetch the tensors of their layers like all others. `engine.mlx.loading.adapters` applies them.
 """
 
 from __future__ import annotations

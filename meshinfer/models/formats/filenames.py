@@ -29,7 +29,7 @@ MODULES = "modules.json"
 
 # Files that meshinfer adds to a model's directory. None has the name of a model file, so none is ever copied with a model.
 TENSOR_USES = "tensor-uses"
-"""Written by the engine when it describes a model: which stages need each tensor (`engine.mlx.tensor_uses`)."""
+"""Written by the engine when it describes a model: which stages need each tensor (`engine.mlx.loading.tensor_uses`)."""
 PIECES = "pieces"
 """The index of the model's pieces (`models.pieces`)."""
 FORMATS_USED = "formats-used"

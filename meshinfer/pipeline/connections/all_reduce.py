@@ -1,4 +1,4 @@
-"""All-reduce over TLS: exchanges a rank's partial results with the other ranks. `engine.mlx.tensor_group` adds them up.
+"""All-reduce over TLS: exchanges a rank's partial results with the other ranks. `engine.mlx.distributed.tensor_group` adds them up.
 
 A decode step of a llama with 22 layers needs 44 all-reduces, one after another, and all ranks wait for each. So the engine thread
 itself sends and receives, without queues or other threads, and waits in `poll`. Every rank sends its part to every other

@@ -42,7 +42,7 @@ class RunnerCounters:
     kept_bytes: int = 0
     micro_batches: int = 0
     timer: Callable[[], float] = time.perf_counter
-    """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
+    """The engine's clock (`engine.mlx.machine.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
     computing_seconds: float = 0.0
     clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
     """The time in seconds. Simulations have a virtual one."""

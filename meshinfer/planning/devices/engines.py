@@ -14,7 +14,7 @@ MLX_ALONE: Engines = (DEFAULT_ENGINE,)
 LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
 IDEFICS_TYPES = ("idefics3", "smolvlm")
-"""Model types that mlx-lm lacks. Releases that read images run their language model as its llama (`engine.mlx.idefics`)."""
+"""Model types that mlx-lm lacks. Releases that read images run their language model as its llama (`engine.mlx.loading.idefics`)."""
 
 
 def engines_of(card: ModelCard) -> Engines:

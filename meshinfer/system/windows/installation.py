@@ -150,7 +150,7 @@ class Installation:
         gpus = subprocess.run([self._command, "config", "get", "gpus"], capture_output=True, check=False).stdout
         # Each time, because a driver may have come since. Without a suitable NVIDIA GPU it does nothing.
         wants_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "all") and gpus.strip() != b"none"
-        if wants_gpu and not _succeeds(self._python, "-P", "-m", "meshinfer.engine.mlx.cuda"):
+        if wants_gpu and not _succeeds(self._python, "-P", "-m", "meshinfer.engine.mlx.machine.cuda"):
             say("Going on without MLX's CUDA build.")
         if not _succeeds(self._command, "engine", "install"):
             say("Going on without llama.cpp, so models are slow here. `meshinfer engine install` adds it later.")

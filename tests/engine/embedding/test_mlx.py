@@ -17,7 +17,7 @@ from meshinfer.engine.interface import Embedder
 from meshinfer.engine.mlx.embedding import encoder
 from meshinfer.engine.mlx.embedding.embedder import load_embedder
 from meshinfer.engine.mlx.engine import MlxEngine
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.pieces import FIRST, UNUSED
 from meshinfer.models.pull import pull

@@ -11,8 +11,8 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
-from meshinfer.engine.mlx.activations import decode_activations, encode_activations
-from meshinfer.engine.mlx.buffers import from_bytes
+from meshinfer.engine.mlx.distributed.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.distributed.buffers import from_bytes
 from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.wire.frames import Tensor, TensorSpec

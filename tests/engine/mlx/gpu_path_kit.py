@@ -16,13 +16,13 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.mlx import buffers
-from meshinfer.engine.mlx.draft_model import DraftModel
-from meshinfer.engine.mlx.loader import LoadedSeat
-from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.distributed import buffers
+from meshinfer.engine.mlx.drafting.draft_model import DraftModel
+from meshinfer.engine.mlx.loading.loader import LoadedSeat
+from meshinfer.engine.mlx.loading.structure import Structure, arrays_in
+from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.engine.mlx.structure import Structure, arrays_in
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened

@@ -10,7 +10,7 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.base import create_causal_mask
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
 from meshinfer.wire.images import Image, PromptImage, place_image
 from tests.engine.mlx.vision_models import RECIPES, reference_inputs

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import mlx.core as mx
 
-from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
-from meshinfer.engine.mlx.tensor_group import Exchange
+from meshinfer.engine.mlx.distributed.tensor_group import Exchange
+from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 
 PATIENCE = 60.0
 Result = TypeVar("Result")

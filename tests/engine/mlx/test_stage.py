@@ -1,4 +1,4 @@
-"""`engine.mlx.stage` and `engine.mlx.structure`: a split model gives exactly the same logits as the whole one."""
+"""`engine.mlx.stage` and `engine.mlx.loading.structure`: a split model gives exactly the same logits as the whole one."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx import stage as stage_module
-from meshinfer.engine.mlx.buffers import byte_count, from_bytes, spec_of, to_bytes
-from meshinfer.engine.mlx.graph import LazyGraph
+from meshinfer.engine.mlx.distributed.buffers import byte_count, from_bytes, spec_of, to_bytes
+from meshinfer.engine.mlx.loading.structure import NotSplittable, Structure, is_overridden
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.structure import NotSplittable, Structure, is_overridden
+from meshinfer.engine.mlx.steps.graph import LazyGraph
 from tests import examples, slow_except
 from tests.engine.mlx.tiny_models import CONFIGS, REFUSED, USUAL, VOCABULARY, make_model
 

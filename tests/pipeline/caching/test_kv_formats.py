@@ -9,8 +9,8 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.mlx.cache_parts import parts_of
-from meshinfer.engine.mlx.kv_format import using_format
+from meshinfer.engine.mlx.caches.cache_parts import parts_of
+from meshinfer.engine.mlx.caches.kv_format import using_format
 from meshinfer.topology.kv_format import KvFormat
 from tests.engine.block_kit import export_chain, import_chain
 from tests.pipeline.caching.test_snapshots import FIRST, GREEDY, SECOND, ask, text

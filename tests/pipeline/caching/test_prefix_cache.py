@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from mlx_lm.utils import load_tokenizer
 
-from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.wire.records import OpenSession, Sampling
 from tests import slow_except

@@ -16,7 +16,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Activations
 from meshinfer.engine.mlx import stepping
-from meshinfer.engine.mlx.cache_entry import Entry
+from meshinfer.engine.mlx.caches.cache_entry import Entry
 from meshinfer.pipeline.caching.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.caching.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.caching.resume import plan_resuming

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.engine.mlx.structure import Structure
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import CacheOperation, StepControl
 from tests import slow_except

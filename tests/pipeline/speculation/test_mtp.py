@@ -15,7 +15,7 @@ import pytest
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.interface import find_engine
-from meshinfer.engine.mlx.mtp_head import MlxMtpHead
+from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.pipeline.speculation.draft_length import FIRST_PAUSE_TOKENS
 from meshinfer.pipeline.speculation.mtp import HeadDrafting
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup

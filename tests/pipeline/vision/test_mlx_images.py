@@ -10,9 +10,9 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from meshinfer.engine.mlx.loader import open_model
-from meshinfer.engine.mlx.mtp_head import MlxMtpHead
-from meshinfer.engine.mlx.mtp_layers import open_head
+from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
+from meshinfer.engine.mlx.drafting.mtp_layers import open_head
+from meshinfer.engine.mlx.loading.loader import open_model
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.images import Image

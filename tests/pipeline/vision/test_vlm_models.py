@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.engine.mlx.loader import open_model
+from meshinfer.engine.mlx.loading.loader import open_model
 from tests.engine.mlx.vlm_models import MAIN_TYPES, ROLLED_BACK, write_model
 from tests.pipeline import resume_kit
 from tests.pipeline.caching.test_snapshots import FIRST, ask, assert_branches_hit, uncached

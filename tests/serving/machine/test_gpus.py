@@ -74,7 +74,12 @@ def test_all_gpus_are_used_unless_some_are_chosen(
     [
         ([gpu_line(0, driver="550.54.14")], {}, "driver has version 550.54", "driver 580 or newer"),
         ([gpu_line(0, capability="6.1")], {}, "compute capability is 6.1", "config set gpus"),
-        ([gpu_line(0)], {"library_bytes": 145_673_817}, "CPU build is installed", "-m meshinfer.engine.mlx.cuda"),
+        (
+            [gpu_line(0)],
+            {"library_bytes": 145_673_817},
+            "CPU build is installed",
+            "-m meshinfer.engine.mlx.machine.cuda",
+        ),
         ([NO_DRIVER], {"exit_code": 9}, "couldn't communicate", "driver 580 or newer"),
     ],
 )

@@ -112,7 +112,7 @@ def _sources_digest() -> str:
 
 
 def spare_mlx() -> Path:
-    """The directory of MLX's CPU build where the installed one is for CUDA (`engine.mlx.cuda`)."""
+    """The directory of MLX's CPU build where the installed one is for CUDA (`engine.mlx.machine.cuda`)."""
     return cache_directory() / f"mlx-cpu-{metadata.version('mlx')}-{platform.machine()}" / "mlx"
 
 

@@ -16,7 +16,7 @@ namespace {
 using namespace kernels;
 using mx::array;
 
-// MLX's primitives that tests/engine/mlx/test_captured_steps.py has run again. Others, such as random numbers, may be wrong.
+// MLX's primitives that tests/engine/mlx/steps/test_captured_steps.py has run again. Others, such as random numbers, may be wrong.
 const std::unordered_set<std::string_view> REPEATABLE = {
     "Abs", "Add", "Arange", "ArgPartition", "ArgReduce", "ArgSort", "AsType", "BitwiseAnd", "Broadcast", "Concatenate",
     "Contiguous", "Convolution", "CumSum", "Divide", "Erf", "Exp", "ExpandDims", "Expm1", "Flatten", "Floor", "FloorDivide",

@@ -1,4 +1,4 @@
-// Encodes and decodes the rows of a KV cache. `engine/mlx/kv_format.py` calls these as further modes of MLX's `quantize`.
+// Encodes and decodes the rows of a KV cache. `engine/mlx/caches/kv_format.py` calls these as further modes of MLX's `quantize`.
 #include "kv_arrays.h"
 #include "threads.h"
 

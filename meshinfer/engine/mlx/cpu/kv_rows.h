@@ -1,4 +1,4 @@
-// The keys or values of one token and head, as a KV cache stores them (`engine/mlx/kv_format.py`).
+// The keys or values of one token and head, as a KV cache stores them (`engine/mlx/caches/kv_format.py`).
 //
 //   float16   `width` numbers, which saturate instead of becoming infinite
 //   8 bits    `width` signed bytes, then a bfloat16 scale for each group of 32; the last group also takes the rest

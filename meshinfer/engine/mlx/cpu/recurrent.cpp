@@ -1,4 +1,4 @@
-// MLX's gated delta rule and depthwise convolutions. `engine/mlx/recurrent.py` makes models call the first.
+// MLX's gated delta rule and depthwise convolutions. `engine/mlx/steps/recurrent.py` makes models call the first.
 #include "recurrent.h"
 
 #include "capture.h"

@@ -10,10 +10,10 @@ import mlx.core as mx
 from mlx import nn
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.describe import tensor_bytes, weight_kind
 from meshinfer.engine.mlx.embedding.embedder import GPU_STEP_TOKENS, dimensions_of, open_network, parameter_groups
-from meshinfer.engine.mlx.headers import checked_weight_files
-from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_uses
+from meshinfer.engine.mlx.loading.describe import tensor_bytes, weight_kind
+from meshinfer.engine.mlx.loading.headers import checked_weight_files
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, recorded_tensors, tensor_uses
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.embedders import EmbedderSettings
@@ -25,7 +25,7 @@ from meshinfer.planning.model_card import CARD_REVISION, EmbedderCard, LayerCard
 def describe_embedder(
     directory: Path, settings: EmbedderSettings, model_id: ModelId, digest: str = ""
 ) -> tuple[ModelCard, dict[FileTensor, TensorUse]]:
-    """As `engine.mlx.describe.describe_with_uses`."""
+    """As `engine.mlx.loading.describe.describe_with_uses`."""
     files = checked_weight_files(directory)
     with recorded_tensors() as tensors:
         network = open_network(directory, settings)

@@ -19,11 +19,11 @@ from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
 from meshinfer.engine.mlx.embedding.decoder import PooledDecoder
 from meshinfer.engine.mlx.embedding.encoder import EncoderConfig, TextEncoder
-from meshinfer.engine.mlx.headers import checked_weights, directory_with
-from meshinfer.engine.mlx.loader import LoadObserver, parameters_of, read_arrays, reporting_misfits
-from meshinfer.engine.mlx.memory import read_memory, reporting_out_of_memory, wire_weights
-from meshinfer.engine.mlx.platform import Platform
-from meshinfer.engine.mlx.tensor_uses import PartialFiles, recorded_tensors
+from meshinfer.engine.mlx.loading.headers import checked_weights, directory_with
+from meshinfer.engine.mlx.loading.loader import LoadObserver, parameters_of, read_arrays, reporting_misfits
+from meshinfer.engine.mlx.loading.tensor_uses import PartialFiles, recorded_tensors
+from meshinfer.engine.mlx.machine.memory import read_memory, reporting_out_of_memory, wire_weights
+from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.embedders import ENCODERS, DenseLayer, EmbedderSettings, embedder_settings
@@ -81,7 +81,7 @@ def load_embedder(
     progress: LoadObserver = lambda _loaded, _total, _next: None,
     still_come: Callable[[], bool] = lambda: False,
 ) -> MlxEmbedder:
-    """Load the model `name` in `directory`. The other arguments and the errors are those of `engine.mlx.loader.load_seat`."""
+    """Load the model `name` in `directory`. The other arguments and the errors are those of `engine.mlx.loading.loader.load_seat`."""
     if (settings := embedder_settings(directory, name)) is None:
         raise BadInput(f"{name} is a language model", expected="an embedding model or a reranker")
     with recorded_tensors() as tensors:

@@ -14,7 +14,7 @@ Most types have groups of 32 weights with a scale and a minimum, as MLX's affine
 MLX has no affine groups of 16 weights. A step of the new quantisation is a fifth to a quarter of one of the old. All other
 types keep the value of each weight.
 
-Scales are float32, which holds them without rounding. A GPU rounds them to bfloat16 (`engine.mlx.loader`), because products take
+Scales are float32, which holds them without rounding. A GPU rounds them to bfloat16 (`engine.mlx.loading.loader`), because products take
 the type of their scales. Everything here is lazy: MLX computes it when it reads a layer.
 """
 

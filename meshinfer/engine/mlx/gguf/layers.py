@@ -18,7 +18,7 @@ from mlx.utils import tree_map_with_path
 from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
 from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, scale_bytes, to_float32, to_mlx
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 UNUSED = "gguf."

@@ -22,7 +22,7 @@ from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, Architecture
 from meshinfer.system.files import redirect_descriptor, resize, temporary_directory
 
 _load: Any = mx.load
-"""`engine.mlx.tensor_uses` replaces `mx.load` to record a model's files. A stand-in is none of them."""
+"""`engine.mlx.loading.tensor_uses` replaces `mx.load` to record a model's files. A stand-in is none of them."""
 
 
 def lazy_tensors(tensors: Sequence[GgufTensor]) -> dict[str, mx.array]:

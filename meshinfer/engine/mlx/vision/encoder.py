@@ -15,9 +15,9 @@ import mlx.core as mx
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import VisionEncoder
-from meshinfer.engine.mlx.memory import reporting_out_of_memory
-from meshinfer.engine.mlx.platform import Platform
-from meshinfer.engine.mlx.tensor_uses import FileTensor, PartialFiles
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, PartialFiles
+from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
+from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.engine.mlx.vision.processor import LIBRARY_ERRORS, ImageProcessor, reason_of
 from meshinfer.engine.mlx.vision.tower import Tower
 from meshinfer.models.formats.config import read_json

@@ -16,7 +16,7 @@ import numpy as np
 import PIL.Image
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.engine.mlx.headers import directory_with
+from meshinfer.engine.mlx.loading.headers import directory_with
 from meshinfer.engine.mlx.vlm.loading import import_for
 from meshinfer.models.formats.config import write_json
 from meshinfer.models.formats.filenames import CONFIG

@@ -21,7 +21,7 @@ from mlx.utils import tree_flatten
 
 from meshinfer.base.units import MIB
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
-from meshinfer.engine.mlx.platform import Platform, uses_gpu_path
+from meshinfer.engine.mlx.machine.platform import Platform, uses_gpu_path
 from meshinfer.engine.mlx.vision.processor import Inputs
 from meshinfer.engine.mlx.vlm.loading import build_model, import_for
 from meshinfer.models.formats.vision import SCORES_AT_ONCE

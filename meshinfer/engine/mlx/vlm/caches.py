@@ -1,7 +1,7 @@
 """Presents the caches of one of mlx-vlm's layers to the engine as one cache of mlx-lm's kind.
 
 mlx-vlm has cache classes of its own: compressed keys, keys of an indexer, token histories. The engine can copy such a cache and
-count its bytes, which is enough for snapshots in the prefix cache, and it exports most (`engine.mlx.cache_fields`). It cannot
+count its bytes, which is enough for snapshots in the prefix cache, and it exports most (`engine.mlx.caches.cache_fields`). It cannot
 truncate, merge or convert one, so these models run one session at a time, without captured steps. Draft tokens are
 dropped by `engine.mlx.vlm.rollback`.
 """

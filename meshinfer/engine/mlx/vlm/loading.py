@@ -12,8 +12,8 @@ from typing import Any
 
 import mlx.core as mx
 
-from meshinfer.engine.mlx.recurrent import fuse_recurrences
-from meshinfer.engine.mlx.tensor_uses import recorded_tensors
+from meshinfer.engine.mlx.loading.tensor_uses import recorded_tensors
+from meshinfer.engine.mlx.steps.recurrent import fuse_recurrences
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.engine.mlx.vlm.model import VlmModel
 from meshinfer.engine.mlx.vlm.rollback import hook_writers

@@ -1,7 +1,7 @@
 """Reads single rows of large tables from a model's files, through the page cache.
 
 Such a table stays a parameter, so the node that runs its layer fetches it. No graph reads that parameter, so it is neither
-loaded nor counted as memory (`engine.mlx.loader`).
+loaded nor counted as memory (`engine.mlx.loading.loader`).
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import numpy as np
 from mlx import nn
 from numpy.typing import NDArray
 
-from meshinfer.engine.mlx.headers import stored_path
-from meshinfer.engine.mlx.structure import dtype_name
-from meshinfer.engine.mlx.tensor_uses import FileTensor, tensor_places
+from meshinfer.engine.mlx.loading.headers import stored_path
+from meshinfer.engine.mlx.loading.structure import dtype_name
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, tensor_places
 
 
 class MappedFiles:

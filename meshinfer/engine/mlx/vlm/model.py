@@ -7,7 +7,7 @@ the model, share one cache among all layers, or visit layers several times. So e
                                   └──── handoff ────┘
 
 A block gets positions and masks from its own cache. What else it passes on is in a `Handoff`. That is no array, so
-`engine.mlx.structure` finds no cut point behind a block that returns one.
+`engine.mlx.loading.structure` finds no cut point behind a block that returns one.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 import mlx.core as mx
 from mlx import nn
 
-from meshinfer.engine.mlx.structure import arrays_in
+from meshinfer.engine.mlx.loading.structure import arrays_in
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 
 if TYPE_CHECKING:
-    from meshinfer.engine.mlx.step_images import StepImages
+    from meshinfer.engine.mlx.steps.step_images import StepImages
 
 Handoff = SimpleNamespace
 

@@ -13,7 +13,7 @@ import mlx.core as mx
 import numpy as np
 from mlx import nn
 
-from meshinfer.engine.mlx.step_images import StepImages
+from meshinfer.engine.mlx.steps.step_images import StepImages
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedEmbedding, MappedFiles
 from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel

@@ -9,13 +9,13 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 
 PLATFORM = prepare_process()
 
 import mlx.core as mx  # noqa: E402 - the kernels come first
 
-from meshinfer.engine.mlx.loader import load_seat  # noqa: E402
+from meshinfer.engine.mlx.loading.loader import load_seat  # noqa: E402
 
 PROMPT_TOKENS = 20
 """More than 16 rows take another path through the kernels than fewer, and a prompt is longer than the models' windows."""

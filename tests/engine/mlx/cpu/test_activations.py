@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from mlx import nn
 
-from meshinfer.engine.mlx.platform import prepare_process, uses_gpu_path
+from meshinfer.engine.mlx.machine.platform import prepare_process, uses_gpu_path
 from tests.engine.mlx.cpu.operations_kit import Inputs, layouts_of
 
 pytestmark = pytest.mark.skipif(prepare_process().kernels.path is None, reason=prepare_process().kernels.told)

@@ -15,7 +15,7 @@ from mlx import nn
 from mlx_lm.utils import save_model
 
 from meshinfer.engine.mlx.cpu.library import thread_count
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from tests import slow_except
 from tests.engine.mlx.cpu import greedy_kit
 from tests.engine.mlx.cpu.greedy_kit import greedy_logits

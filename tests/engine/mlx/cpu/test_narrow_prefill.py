@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from mlx import nn
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 from tests.engine.mlx.gguf.test_blocks import random_blocks
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from meshinfer.engine.mlx.cpu.library import thread_count
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from tests.engine.mlx.cpu import operations_kit
 from tests.engine.mlx.cpu.operations_kit import CASES, Inputs, Results, results_of
 

@@ -13,8 +13,8 @@ from mlx_lm.models import gated_delta, ssm
 
 from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph
 from meshinfer.engine.mlx.cpu.library import thread_count
-from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.engine.mlx.recurrent import chunked_delta_rule
+from meshinfer.engine.mlx.machine.platform import prepare_process
+from meshinfer.engine.mlx.steps.recurrent import chunked_delta_rule
 from tests.engine.mlx.cpu.operations_kit import FLOATS, Inputs
 
 LIBRARY = prepare_process().kernels.path

@@ -18,10 +18,10 @@ from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.cuts import legal_cuts
 from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import lc
-from meshinfer.engine.mlx.activations import decode_activations, encode_activations
-from meshinfer.engine.mlx.buffers import from_bytes
-from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.distributed.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.distributed.buffers import from_bytes
+from meshinfer.engine.mlx.loading.loader import load_seat
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_mlx import MIXING

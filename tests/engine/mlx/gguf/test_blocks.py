@@ -12,10 +12,10 @@ import pytest
 from mlx import nn
 
 from meshinfer.engine.mlx.cpu.library import thread_count
+from meshinfer.engine.mlx.distributed.tensor_group import TensorGroup, _patch_all_reduce
 from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, to_mlx
 from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLinear, convert_blocks, use_blocks
-from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.engine.mlx.tensor_group import TensorGroup, _patch_all_reduce
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 _patch_all_reduce()

@@ -16,11 +16,11 @@ from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.gguf.conversion import convert_gguf, read_header
-from meshinfer.engine.mlx.headers import checked_weight_files
-from meshinfer.engine.mlx.loader import load_seat, parameters_of
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.loading.describe import describe_model
+from meshinfer.engine.mlx.loading.headers import checked_weight_files
+from meshinfer.engine.mlx.loading.loader import load_seat, parameters_of
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.text.model import TextModel

@@ -12,8 +12,8 @@ import pytest
 from huggingface_hub import constants
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.gguf.conversion import convert_gguf
+from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES

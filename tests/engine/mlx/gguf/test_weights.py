@@ -11,10 +11,10 @@ import pytest
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.describe import describe_with_uses
 from meshinfer.engine.mlx.gguf.conversion import convert_gguf
-from meshinfer.engine.mlx.loader import LoadedSeat, load_seat, parameters_of
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.loading.describe import describe_with_uses
+from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat, parameters_of
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import read_header, read_model_header, stored_gguf, stored_gguf_names
 from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, mlx_refusal
 from meshinfer.models.pieces import ENDS, EVERY

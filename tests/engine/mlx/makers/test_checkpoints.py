@@ -12,8 +12,8 @@ import pytest
 from mlx_lm.utils import quantize_model, save_model
 
 from meshinfer.engine.mlx.cpu import fallbacks
-from meshinfer.engine.mlx.loader import LoadedSeat, load_seat, open_model
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat, open_model
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.wire.runner_control import NOTICES
 from tests.engine.mlx.makers.checkpoints import PROMPT, TOKENS, recorded, write_checkpoint
 from tests.pipeline.local_pipeline import LocalPipeline, stepper_of

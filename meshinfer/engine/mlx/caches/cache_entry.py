@@ -1,0 +1,209 @@
+"""The KV cache of one sequence or one padded batch, for all layers of a stage. `engine.mlx.caches.kv_cache` has the table of them.
+
+When a session ends or the pipeline breaks, its cache can be taken out of its batch at the position that it had reached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.models import cache as caches
+
+from meshinfer.engine.mlx.caches.cache_parts import (
+    PLAIN,
+    can_extract_rows,
+    copy_of_cache,
+    filter_rows,
+    has_room,
+    is_plain,
+    parts_of,
+    with_keys_of,
+)
+from meshinfer.engine.mlx.loading.structure import arrays_in
+from meshinfer.engine.mlx.stage import Cache, state_of
+
+
+@dataclass(slots=True)
+class StepAhead:
+    """A decode step that has changed a batch's caches before the first stage issued it (`engine.mlx.steps.gpu_steps`).
+
+    It can be taken back without a copy of keys and values. It has written them either beyond the cache's length, or over the
+    oldest token of a sliding window, which no later step attends to. Everything else is restored from `before`.
+    """
+
+    before: list[Any]
+    """From `Entry.checkpoint`."""
+    tokens: mx.array
+    logits: mx.array
+    rows: list[int]
+    """For each row that is still in the batch, its index in `tokens` and `logits`."""
+
+
+@dataclass(slots=True)
+class Entry:
+    """One numbered cache: the caches of all layers, including the shadows (see `engine.mlx.stage`)."""
+
+    distinct: list[Any]
+    pattern: list[int]
+    """For each entry of the model's cache list, its index in `distinct`."""
+    rows: int = 1
+    batched: bool = False
+    """True: a batch of sequences. False: one sequence, for which mlx-lm has separate classes."""
+    prepared: list[int] = field(default_factory=list[int])
+    """Between `prepare` and `finalize`: the number of announced tokens per row, including padding."""
+    prepared_run: int = 0
+    """How many of these have run."""
+    sessions: list[int] = field(default_factory=lambda: [0])
+    """The session of each row; 0 until the first step."""
+    length: int = 0
+    """Number of tokens, if it is a cache of one sequence."""
+    ahead: StepAhead | None = None
+    is_merged: bool = False
+    """It has mlx-lm's classes for batches. A model that cannot batch runs a batch of one on the classes for one sequence."""
+
+    def full(self) -> Cache:
+        return [self.distinct[place] for place in self.pattern]
+
+    @property
+    def lowest(self) -> int:
+        """The smallest number of tokens to which it can be truncated, other than by starting again from 0."""
+        return 0 if all(is_plain(own) and own.is_trimmable() for own in self.distinct) else self.length
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(own.nbytes for own in self.distinct if not own.empty())
+
+    def copy(self) -> Entry:
+        """A copy of the cache of one sequence, for another session. The arrays are shared until one of them changes."""
+        return Entry([copy_of_cache(own) for own in self.distinct], self.pattern, length=self.length)
+
+    @property
+    def can_run_ahead(self) -> bool:
+        """Whether the next decode step could be taken back: all caches are of known kinds, and it resizes none."""
+        return not self.prepared and all(has_room(part) for own in self.distinct for part in parts_of(own))
+
+    @property
+    def state_bytes(self) -> int:
+        """Size of the recurrent states, which a checkpoint keeps in memory."""
+        return sum(part.nbytes for own in self.distinct for part in parts_of(own) if type(part) is caches.ArraysCache)
+
+    def checkpoint(self) -> list[Any]:
+        """The caches without keys and values: while another object has those, MLX copies them instead of writing into them."""
+        return [with_keys_of(None, own) for own in self.distinct]
+
+    def rewind(self) -> None:
+        """Take back the step that is ahead, if there is one."""
+        if self.ahead:
+            self.distinct, self.ahead = list(map(with_keys_of, self.distinct, self.ahead.before)), None
+
+    def take_ahead(self, tokens: mx.array) -> mx.array | None:
+        """The logits of the step that is ahead, if its input was `tokens` [rows, length]. Else it is taken back."""
+        if (ahead := self.ahead) is None:
+            return None
+        given: Any = ahead.tokens.tolist()
+        if tokens.tolist() != [[given[row]] for row in ahead.rows]:
+            self.rewind()
+            return None
+        self.ahead = None
+        return ahead.logits if ahead.rows == list(range(len(given))) else ahead.logits[mx.array(ahead.rows)]
+
+    def shorten(self, length: int) -> None:
+        """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it.
+
+        Parts that cannot be truncated have that length already, from a snapshot.
+        """
+        for part in (part for own in self.distinct for part in parts_of(own)):
+            if type(part) in PLAIN and part.is_trimmable() and not part.empty():
+                part.trim(self.length - length)
+                part.keys = mx.contiguous(part.keys[..., :length, :])
+                part.values = mx.contiguous(part.values[..., :length, :])
+                mx.eval(part.keys, part.values)  # layer by layer, so that at most one is in memory twice
+        self.length = length
+
+
+def as_entry(full: Cache) -> Entry:
+    """A model's own list of caches, in which foreign layers' places alias others."""
+    places: dict[int, int] = {}
+    distinct: list[Any] = []
+    for cache in full:
+        if id(cache) not in places:
+            places[id(cache)] = len(distinct)
+            distinct.append(cache)
+    return Entry(distinct, [places[id(cache)] for cache in full])
+
+
+def cut_entry(entry: Entry, length: int, fresh: Callable[[], Entry]) -> None:
+    """Truncate a cache of one sequence. The caller has checked that this is possible; to 0 it always is."""
+    if length == entry.length:
+        return
+    if length == 0:
+        entry.distinct = fresh().distinct
+    for own in entry.distinct:
+        if length:
+            own.trim(entry.length - length)
+    entry.length = length
+
+
+def take_sessions(
+    entry: Entry, positions: Mapping[int, int], found: dict[int, Entry], left: Sequence[int] = ()
+) -> bool:
+    """Take the caches of sessions out of an entry.
+
+    Args:
+        entry: the entry; it cannot be used afterwards if no rows are `left`.
+        positions: the sessions, each with the number of tokens that its caches must contain.
+        found: gets the caches of one sequence, by session. Sessions are missing if their caches contain another number of
+            tokens or cannot be extracted from a batch.
+        left: rows that stay in the entry.
+
+    Returns:
+        Whether the entry's caches have only the rows `left` now; otherwise it is unchanged.
+    """
+    rows = [
+        row
+        for row, number in enumerate(entry.sessions)
+        if row not in left and number in positions and number not in found
+    ]
+    is_empty = all(own.empty() for own in entry.distinct)
+    if not rows or is_empty or (entry.is_merged and not all(can_extract_rows(own) for own in entry.distinct)):
+        return False
+    if not entry.batched:
+        singles = [entry]
+    else:
+        plain = all(is_plain(own) for own in entry.distinct)
+        if entry.prepared and (left or set(entry.prepared) != {entry.prepared_run} or not plain):
+            return False  # the announced tokens have run in part, and only mlx-lm knows where each row's padding is
+        singles = _extract_rows(entry, rows, left) if entry.is_merged else [replace(entry, batched=False)]
+        for single in singles:
+            position = positions[single.sessions[0]]
+            parts = [part for cache in single.distinct for part in parts_of(cache)]
+            single.length = position if all(getattr(part, "offset", position) == position for part in parts) else -1
+    found.update({one.sessions[0]: one for one in singles if one.length == positions[one.sessions[0]]})
+    return True
+
+
+def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> list[Entry]:
+    """Extract `rows` of a batch as caches of one sequence. Of its other rows, only those `left` stay."""
+    singles = [Entry([], entry.pattern, sessions=[entry.sessions[row]]) for row in rows]
+    for place, own in enumerate(entry.distinct):
+        if entry.prepared:
+            own.finalize()
+        source = with_keys_of(own, entry.ahead.before[place]) if entry.ahead else own
+        taken = [source.extract(row) for row in rows]
+        del source
+        for part in (part for single in taken for part in parts_of(single) if isinstance(part, caches.ArraysCache)):
+            # A view would hold the states of all rows.
+            part.cache = [None if array is None else mx.contiguous(array) for array in part.cache]
+        mx.eval([array for single in taken for array in arrays_in(state_of(single))])
+        # Layer by layer, so that at most one layer is in memory twice.
+        if left:
+            filter_rows(own, left)
+            mx.eval(list(arrays_in(state_of(own))))
+        else:
+            entry.distinct[place] = None
+        for single, cache in zip(singles, taken, strict=True):
+            single.distinct.append(cache)
+    return singles

@@ -1,0 +1,188 @@
+"""How each class of cache is read for a block and filled from blocks (`engine.mlx.caches.kv_export`).
+
+A *field* is some arrays of a cache that are stored alike:
+
+    appended   in every block, the entries for its positions     keys and values, an indexer's keys, compressed keys
+    window     with a state, the tokens that later steps read    sliding window, chunked attention
+    state      with a state, all of it                           recurrent state, tokens that are not compressed yet
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.models import cache as caches
+
+from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
+
+_KEYS = ("keys", "values")
+
+
+class Field:
+    """A state: the attributes `names` of `cache`."""
+
+    is_appended = False
+    axis = 2
+    """Of the tokens."""
+
+    def __init__(self, cache: Any, names: Sequence[str] = _KEYS) -> None:
+        self.cache, self._names = cache, names
+
+    @property
+    def arrays(self) -> list[mx.array | None]:
+        """None where the layer has not written, or reads the keys of another."""
+        return [getattr(self.cache, name, None) for name in self._names]
+
+    def entries(self, start: int, end: int) -> int | None:
+        """The size of `axis` for the positions `[start, end)`. None: the shapes are always the same."""
+        del start, end
+        return None
+
+    def read(self, array: mx.array, start: int, end: int, length: int) -> mx.array:
+        """What a block stores of one of `arrays`, lazily. The sequence has `length` tokens."""
+        del start, end, length
+        return array
+
+    def fill(self, arrays: Sequence[mx.array | None], length: int) -> None:
+        """Set the arrays of an empty cache, and its position."""
+        del length
+        for name, array in zip(self._names, arrays, strict=True):
+            setattr(self.cache, name, array)
+
+
+class _States(Field):
+    @property
+    def arrays(self) -> list[mx.array | None]:
+        return list(self.cache.cache)
+
+    def fill(self, arrays: Sequence[mx.array | None], length: int) -> None:
+        del length
+        self.cache.cache = list(arrays)
+
+
+class _Appended(Field):
+    """Has an entry for each `ratio` tokens."""
+
+    is_appended = True
+
+    def __init__(self, cache: Any, names: Sequence[str] = _KEYS, axis: int = 2, ratio: int = 1) -> None:
+        super().__init__(cache, names)
+        self.axis, self._ratio = axis, ratio
+
+    def entries(self, start: int, end: int) -> int:
+        return end // self._ratio - start // self._ratio
+
+    def read(self, array: mx.array, start: int, end: int, length: int) -> mx.array:
+        padding = self.cache.size() - length if type(self.cache) is caches.BatchKVCache else 0
+        return array[(*[slice(None)] * self.axis, slice(padding + start // self._ratio, padding + end // self._ratio))]
+
+    def fill(self, arrays: Sequence[mx.array | None], length: int) -> None:
+        super().fill(arrays, length)
+        if self._names == _KEYS and arrays[0] is not None:
+            _set_existing(self.cache, offset=length, _end=length, _written=length)
+        _set_existing(self.cache, remainder=length % self._ratio)
+
+
+class _Ring(Field):
+    """A sliding window. Its first `keep` slots stay, and the others are a ring.
+
+    The oldest token of a full window is left out: no later step reads it, and a step that runs ahead has overwritten it.
+    """
+
+    def entries(self, start: int, end: int) -> int:
+        del start
+        return min(end, self.cache.max_size - 1)
+
+    def read(self, array: mx.array, start: int, end: int, length: int) -> mx.array:
+        del length
+        count, stop, slots = self.entries(start, end), vars(self.cache)["_idx"], array.shape[2]
+        keep, wrapped = min(getattr(self.cache, "keep", 0), count), max(0, count - stop)
+        spans = (0, keep), (slots - wrapped, slots), (stop - (count - keep - wrapped), stop)
+        return mx.concatenate([array[:, :, first:last] for first, last in spans], axis=2)
+
+    def fill(self, arrays: Sequence[Any], length: int) -> None:
+        if arrays[0] is None:
+            return
+        if length >= self.cache.max_size:  # any token may stand in for the oldest
+            keep = self.cache.keep
+            arrays = [mx.concatenate([array[:, :, : keep + 1], array[:, :, keep:]], axis=2) for array in arrays]
+        super().fill(arrays, length)
+        _set_existing(self.cache, offset=length, _idx=arrays[0].shape[2])
+
+
+class _Latest(Field):
+    """The latest `size` tokens in temporal order. They end at the slot `stop`."""
+
+    def __init__(self, cache: Any, size: int, stop: int) -> None:
+        super().__init__(cache)
+        self._size, self._stop = size, stop
+
+    def entries(self, start: int, end: int) -> int:
+        del start
+        return min(end, self._size)
+
+    def read(self, array: mx.array, start: int, end: int, length: int) -> mx.array:
+        del length
+        return array[:, :, self._stop - self.entries(start, end) : self._stop]
+
+    def fill(self, arrays: Sequence[mx.array | None], length: int) -> None:
+        super().fill(arrays, length)
+        count = self.entries(0, length)
+        _set_existing(self.cache, offset=length, start_position=length - count, _end=count, _written=count)
+
+
+class _Position(Field):
+    """The position of one of mlx-vlm's layers."""
+
+    def fill(self, arrays: Sequence[mx.array | None], length: int) -> None:
+        del arrays
+        self.cache.offset = length
+
+
+def fields_of(cache: Any) -> list[Field]:
+    """The fields of a layer's cache. Subclasses do not count as their bases, because they may have further state.
+
+    Raises:
+        LookupError: it has a part of an unknown class.
+    """
+    kind = type(cache)
+    if kind is caches.CacheList:
+        return [field for part in cache.caches for field in fields_of(part)]
+    if kind is WrappedCache:
+        return [_Position(cache, ()), *(field for part in cache.parts for field in _fields_of_vlm(part))]
+    if kind in (caches.KVCache, caches.BatchKVCache):
+        return [_Appended(cache)]
+    if kind in (caches.RotatingKVCache, caches.BatchRotatingKVCache):
+        return [_Ring(cache)]
+    if kind is caches.ChunkedKVCache:
+        return [_Latest(cache, cache.chunk_size, cache.offset - cache.start_position)]
+    if kind is caches.ArraysCache:
+        return [_States(cache)]
+    raise LookupError(kind.__name__)
+
+
+def _fields_of_vlm(cache: Any) -> list[Field]:
+    match type(cache).__name__:  # mlx-vlm is optional, so its classes cannot be imported here
+        case "ArraysCache":
+            return [_States(cache)]
+        case "KVCache":
+            return [_Appended(cache)]
+        case "RotatingKVCache":
+            return [_Ring(cache)]
+        case "AttentionSinkKVCache":
+            return [_Latest(cache, cache.max_size, vars(cache)["_end"]) if cache.max_size else _Appended(cache)]
+        case "QSAKVCache":  # the next step computes its summaries of blocks again
+            return [_Appended(cache), _Appended(cache, ("index_keys", "index_position_ids"), axis=1)]
+        case "PoolingCache" if BLOCK_TOKENS % cache.ratio == 0:
+            pooled = _Appended(cache, ("pooled",), axis=1, ratio=cache.ratio)
+            return [pooled, Field(cache, ("buf_kv", "buf_gate", "previous_group"))]
+        case name:
+            raise LookupError(name)
+
+
+def _set_existing(cache: Any, **counters: int) -> None:
+    """Set those counters that this class has. The libraries have no public way."""
+    vars(cache).update({name: value for name, value in counters.items() if name in vars(cache)})

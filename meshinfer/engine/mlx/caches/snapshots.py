@@ -1,0 +1,92 @@
+"""Takes and restores snapshots: the parts of one sequence's KV cache that cannot be truncated (`pipeline.caching.snapshots`).
+
+    keys and values of all positions    not in the snapshot; truncated when it is restored
+    sliding window, chunked attention   the tokens that later steps attend to
+    a layer of mlx-vlm                  all but the arrays that are only appended to
+    recurrent state, any other class    all of it
+
+A snapshot shares its arrays with the cache where it can. A step replaces them in the cache, or copies before it writes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.models import cache as caches
+
+from meshinfer.engine.mlx.caches.cache_entry import Entry
+from meshinfer.engine.mlx.caches.cache_parts import copy_of_cache, parts_of
+from meshinfer.engine.mlx.loading.structure import arrays_in
+from meshinfer.engine.mlx.stage import state_of
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
+
+_BY_POSITION = (caches.KVCache, caches.BatchKVCache, caches.QuantizedKVCache)
+"""Not their subclasses, which may have further state."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MlxSnapshot:
+    """The snapshot of one stage."""
+
+    length: int
+    parts: list[list[Any]]
+    """For each part of each of `Entry.distinct`: a cache of one sequence, or None if it is truncated instead."""
+    size_bytes: int
+
+    def restore(self, cache: Entry) -> None:
+        for place, (own, saved) in enumerate(zip(cache.distinct, self.parts, strict=True)):
+            pairs = zip(parts_of(own), saved, strict=True)
+            parts = [_restored(part, earlier, cache.length - self.length) for part, earlier in pairs]
+            if isinstance(own, caches.CacheList):
+                own.caches = tuple(parts)
+            else:
+                cache.distinct[place] = parts[0]
+        cache.length = self.length
+
+
+def needs_snapshots(cache: Any) -> bool:
+    """Whether a layer's cache has a part that cannot be truncated to every length."""
+    return any(type(part) not in _BY_POSITION for part in parts_of(cache))
+
+
+def take_snapshot(entry: Entry, length: int) -> MlxSnapshot:
+    """The snapshot of a cache with one row of `length` tokens."""
+    parts = [[_saved(part, is_merged=entry.is_merged) for part in parts_of(own)] for own in entry.distinct]
+    saved = [part for own in parts for part in own if part is not None]
+    mx.eval([array for part in saved for array in arrays_in(state_of(part))])
+    return MlxSnapshot(length, parts, sum(part.nbytes for part in saved))
+
+
+def _restored(part: Any, earlier: Any, later_tokens: int) -> Any:
+    if earlier is None:
+        part.trim(later_tokens)
+        return part
+    return earlier.restored(part) if isinstance(earlier, WrappedCache) else copy_of_cache(earlier)
+
+
+def _saved(part: Any, *, is_merged: bool) -> Any:
+    """`mx.contiguous` copies a view of a much larger array, such as a prefill chunk's activations, and shares other arrays."""
+    if type(part) in _BY_POSITION:
+        return None
+    if isinstance(part, WrappedCache):
+        return part.snapshot()
+    single: Any = part.extract(0) if is_merged else copy_of_cache(part)
+    if isinstance(single, caches.ArraysCache):
+        single.cache = [None if array is None else mx.contiguous(array) for array in single.cache]
+    elif type(single) in (caches.RotatingKVCache, caches.ChunkedKVCache) and not single.empty():
+        _trim_to_window(single)
+    return single
+
+
+def _trim_to_window(single: Any) -> None:
+    """After a prefill chunk, a window also holds that chunk."""
+    if type(single) is caches.ChunkedKVCache:
+        single.maybe_trim_front()
+        single.keys, single.values = map(mx.contiguous, single.keys_and_values())
+        return
+    arrays = [single._temporal_order(array) for array in (single.keys, single.values)]  # noqa: SLF001 - no public way
+    excess = arrays[0].shape[2] - single.max_size
+    keys, values = (mx.contiguous(single._trim(excess, array)) for array in arrays)  # noqa: SLF001
+    single.state = keys, values, single.offset, single.keep, single.max_size, keys.shape[2]

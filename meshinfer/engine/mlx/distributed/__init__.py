@@ -1,0 +1,1 @@
+"""What crosses the network: activations between stages, and tensor groups. Read `activations` first."""

@@ -1,0 +1,293 @@
+"""MLX's own all-reduce for a tensor group: a ring, or RDMA between Macs.
+
+    RankExchange ── addresses ──▶ MLX's group ◀── closes it if a step takes too long ── `_watch`, a thread of its own
+
+MLX's groups are neither encrypted nor authenticated, so the planner uses them only between nodes that allow it. The ranks
+tell each other their addresses over their TLS channels, which stay open.
+
+MLX waits for a late rank without a deadline, and the MLX thread can do nothing meanwhile. So another thread watches each step.
+It closes the connections of the ring, which makes MLX fail the step; the layers stay in memory, and the next epoch uses
+direct channels. If that does not help, it ends the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import socket
+import struct
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+
+import mlx.core as mx
+import psutil
+
+from meshinfer.base.threads import pause
+from meshinfer.engine.mlx.distributed.ring_hop import RingHop
+from meshinfer.pipeline.connections.all_reduce import RankExchange
+from meshinfer.pipeline.connections.channel import Channel
+from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.system.rdma import rdma_devices, rdma_ports
+from meshinfer.topology.placement import JACCL, ChannelKind
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 0.1
+LATE_SECONDS = 0.5
+LATE_FACTOR = 3.0
+"""A step is late after this time plus this multiple of what such a step usually takes. It may wait for another rank, so its time
+does not count as busy any more: otherwise the agent would take this rank for the one that hangs, after 2 s."""
+PATIENCE_SECONDS = 15.0
+PATIENCE_FACTOR = 10.0
+"""The same for giving the ring up. It is the last resort, as in `pipeline.connections.all_reduce`: agents notice a frozen process or a
+lost node within 3 s. Lowering it ends rings in which one node swaps."""
+END_SECONDS = 2.0
+"""From closing the connections until the process is ended, if MLX does not fail the step."""
+CONNECT_SECONDS = 3.0
+"""For the test whether the next rank can be reached: a firewall may let in only the agent's port."""
+LAST_PAUSE_SECONDS = 0.1
+"""The last rank connects first. If the first one does not listen yet, MLX tries again only after a second."""
+_DEVICES_BYTES = 1024
+_MOST_PORTS = 16
+"""As many fit into `_DEVICES_BYTES`. A Mac Studio has six."""
+
+
+class MlxSums:
+    """MLX's group of the ranks, and the thread that watches its steps.
+
+    Args:
+        group: opened by `open_mlx_sums`.
+        connections: those of the group; none if it uses RDMA.
+        seat: another rank's, to name in errors.
+        progress: learns when this rank may be waiting for others.
+        check: called while a step is late. Raises PipelineBroken if waiting is useless.
+    """
+
+    def __init__(
+        self,
+        group: mx.distributed.Group,
+        connections: Sequence[socket.socket],
+        seat: int,
+        progress: RunnerCounters,
+        check: Callable[[], None],
+    ) -> None:
+        self.group = group
+        self._connections = connections
+        self._seat = seat
+        self._progress = progress
+        self._check = check
+        self._lock = threading.Lock()
+        """Guards the next two fields."""
+        self._since: float | None = None
+        """When the current step began; None if none is running."""
+        self._busy_since: float | None = None
+        """`RunnerCounters.busy_since` of a step that is late."""
+        self._runs = threading.Event()
+        self._closed_because = ""
+        threading.Thread(target=self._watch, name="watches sums", daemon=True).start()
+
+    @contextlib.contextmanager
+    def step(self) -> Generator[None]:
+        """Watch a step that the caller computes meanwhile.
+
+        Raises:
+            PipelineBroken: another rank is lost or late.
+        """
+        self._since = time.monotonic()
+        self._runs.set()
+        try:
+            yield
+        except RuntimeError as error:
+            if not self._closed_because and not str(error).startswith(("[ring]", "[jaccl]")):
+                raise
+            raise PipelineBroken("sums", self._seat, self._closed_because or f"MLX says: {error}") from error
+        finally:
+            with self._lock:
+                self._since = None
+                if self._busy_since is not None:
+                    self._progress.busy_since, self._busy_since = self._busy_since, None
+
+    def pipeline_hop(self, max_payload_bytes: int) -> RingHop:
+        """The hops to and from this rank, if the ranks are the stages of a pipeline."""
+        return RingHop(self, max_payload_bytes)
+
+    def close(self, why: str) -> None:
+        """Close the connections, so that MLX fails the current step or the next one."""
+        self._closed_because = self._closed_because or why
+        for connection in self._connections:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        self._runs.set()  # lets the thread end
+
+    def _watch(self) -> None:
+        while not self._closed_because:
+            self._runs.wait()
+            pause(LOOK_SECONDS)
+            since = self._since
+            if since is None:
+                self._runs.clear()
+                if self._since is not None:  # a step has begun in between
+                    self._runs.set()
+            elif why := not self._closed_because and self._useless(since):
+                log.warning("closing MLX's group: %s", why)
+                self.close(why)
+                pause(END_SECONDS)
+                if self._since == since:
+                    log.error("MLX does not return from an all-reduce: ending this process")
+                    os._exit(1)
+
+    def _useless(self, since: float) -> str:
+        """Why the step that began at `since` should be given up; empty if it should not."""
+        progress, seconds = self._progress, time.monotonic() - since
+        usual = progress.step_seconds * progress.decode_factor
+        if progress.busy_tokens:
+            token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
+            usual = progress.busy_tokens * token_seconds * progress.prompt_factor
+        if seconds < LATE_SECONDS + LATE_FACTOR * usual:
+            return ""
+        with self._lock:
+            if self._since != since:
+                return ""
+            if progress.busy_since is not None:
+                self._busy_since, progress.busy_since = progress.busy_since, None
+        try:
+            self._check()
+        except PipelineBroken as error:
+            return error.why
+        allowed = PATIENCE_SECONDS + PATIENCE_FACTOR * usual + self._progress.paging_seconds
+        return f"a step did not end within {allowed:.0f} s" if seconds >= allowed else ""
+
+
+def open_mlx_sums(
+    kind: ChannelKind,
+    rank: int,
+    others: Sequence[Channel],
+    exchange: RankExchange,
+    progress: RunnerCounters,
+    check: Callable[[], None],
+) -> MlxSums:
+    """Open MLX's group of these ranks. All of them have to call this at the same time.
+
+    Args:
+        kind: `RING` or `JACCL`.
+        rank: of this process.
+        others: the TLS channels to the other ranks, in their order.
+        exchange: the same channels.
+        progress: see `MlxSums`.
+        check: see `MlxSums`.
+
+    Raises:
+        PipelineBroken: one of them cannot. The next epoch has direct channels.
+    """
+    seat = others[0].seat
+    able = exchange.exchange(memoryview(bytes([not was_in_group()])))
+    if was_in_group() or not all(answer[0] for answer in able):
+        raise PipelineBroken("sums", seat, "a process was in a group of MLX before, and cannot be in another")
+    try:
+        if kind == JACCL:
+            return MlxSums(_open_jaccl(rank, exchange), (), seat, progress, check)
+        group, connections = _open_ring(rank, others, exchange)
+        return MlxSums(group, connections, seat, progress, check)
+    except (RuntimeError, ValueError, LookupError, OSError) as error:
+        raise PipelineBroken("sums", seat, f"MLX's group cannot be opened: {error}") from error
+
+
+def _open_ring(
+    rank: int, others: Sequence[Channel], exchange: RankExchange
+) -> tuple[mx.distributed.Group, list[socket.socket]]:
+    """The group, and duplicates of its connections."""
+    own_host = others[rank - 1].secure.hosts[0]  # as the previous rank sees this one
+    with socket.create_server((own_host, 0)) as listener:
+        own_port = listener.getsockname()[1]
+        ports = [struct.unpack(">H", port)[0] for port in exchange.exchange(memoryview(struct.pack(">H", own_port)))]
+        addresses = [(other.secure.hosts[1], port) for other, port in zip(others, ports, strict=True)]
+        addresses.insert(rank, (own_host, own_port))
+        following = addresses[(rank + 1) % len(addresses)]
+        why = ""
+        try:
+            socket.create_connection(following, CONNECT_SECONDS).close()
+        except OSError as error:
+            why = f"no connection to port {following[1]} of {following[0]}: {error}"
+        reached = exchange.exchange(memoryview(bytes([not why])))
+    if why or not all(answer[0] for answer in reached):
+        raise OSError(why or "another rank cannot reach its neighbour")
+    if rank == len(others):
+        pause(LAST_PAUSE_SECONDS)
+    group = open_ring(rank, [f"{host}:{port}" for host, port in addresses])
+    connections = [
+        socket.socket(fileno=os.dup(each.fd))
+        for each in psutil.Process().net_connections("tcp4")
+        if each.raddr and (each.laddr[1] == own_port or tuple(each.raddr) == following)
+    ]
+    return group, connections
+
+
+def _open_jaccl(rank: int, exchange: RankExchange) -> mx.distributed.Group:
+    def gather(data: bytes) -> bytes:
+        parts = [bytes(part) for part in exchange.exchange(memoryview(data))]
+        return b"".join((*parts[:rank], data, *parts[rank:]))
+
+    rows = gather(json.dumps(rdma_ports()[:_MOST_PORTS]).encode().ljust(_DEVICES_BYTES))
+    ports = [json.loads(rows[start : start + _DEVICES_BYTES]) for start in range(0, len(rows), _DEVICES_BYTES)]
+    return open_jaccl(rank, rdma_devices(ports), gather)
+
+
+# --- mx.distributed -------------------------------------------------------------------------------
+
+_opened: list[str] = []
+"""A process can be in only one of MLX's groups, for the rest of its life."""
+
+
+def was_in_group() -> bool:
+    """Whether this process was in a group already: then it cannot be in another."""
+    return bool(_opened)
+
+
+def open_ring(rank: int, addresses: Sequence[str]) -> mx.distributed.Group:
+    """Connect this process with its neighbours in the ring. Waits for both, without a deadline, and blocks all of Python.
+
+    Args:
+        rank: of this process.
+        addresses: `host:port` of each rank; this one will listen there.
+
+    Raises:
+        RuntimeError: MLX cannot reach the next rank.
+    """
+    return _open("ring", rank, "MLX_HOSTFILE", [[address] for address in addresses])
+
+
+def open_jaccl(
+    rank: int, devices: Sequence[Sequence[str | None]], gather: Callable[[bytes], bytes]
+) -> mx.distributed.Group:
+    """Connect this process with all others over RDMA.
+
+    Args:
+        rank: of this process.
+        devices: for each rank, its RDMA device that is connected with each other rank, and None for itself.
+        gather: exchanges equally long data between all ranks, and returns theirs in the order of the ranks.
+
+    Raises:
+        RuntimeError, ValueError: the devices cannot be connected.
+    """
+    return _open("jaccl", rank, "MLX_IBV_DEVICES", devices, lambda _rank, _size: lambda data, _count: gather(data))
+
+
+def _open(
+    backend: str,
+    rank: int,
+    variable: str,
+    ranks: Sequence[Sequence[str | None]],
+    factory: Callable[[int, int], Callable[[bytes, int], bytes]] | None = None,
+) -> mx.distributed.Group:
+    """MLX reads the other ranks' addresses from a file, which environment variables name."""
+    _opened.append(backend)
+    with tempfile.NamedTemporaryFile("w", suffix=".json", encoding="utf-8") as file:
+        json.dump(ranks, file)
+        file.flush()
+        os.environ |= {variable: file.name, "MLX_RANK": str(rank)}
+        return mx.distributed.init(strict=True, backend=backend, all_gather_factory=factory)

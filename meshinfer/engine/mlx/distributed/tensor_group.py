@@ -1,0 +1,240 @@
+"""A tensor group: several nodes that run the same layers together, each with a part of every weight.
+
+mlx-lm's models know how to divide themselves: `model.shard(group)` keeps this rank's part of each matrix, and the layers
+then add up the results of all ranks, twice per layer. They call `mx.distributed` for that, whose groups are fixed for the
+life of a process and wait without a deadline. So a `TensorGroup` takes the place of MLX's group, and its `exchange` is
+provided by the runner. If the placement asks for it, MLX's own group adds up all the same (`engine.mlx.distributed.all_reduce`).
+
+Every rank adds the results in the order of the ranks. So all of them have the same bits afterwards, and choose the same
+experts. MLX's groups have this property, too: in a ring, each element is added up along one way and then passed on.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from functools import reduce
+from operator import add
+from typing import Any, NamedTuple
+
+import mlx.core as mx
+from mlx import nn
+from mlx.nn.layers import distributed
+from mlx.utils import tree_flatten
+from mlx_lm.models import minimax
+
+from meshinfer.engine.mlx.cpu.captured_graph import host_call
+from meshinfer.engine.mlx.distributed.buffers import from_bytes, spec_of, to_bytes
+from meshinfer.engine.mlx.gguf.layers import BlockLinear
+from meshinfer.engine.mlx.loading.structure import NotSplittable, layers_of
+
+Exchange = Callable[[memoryview], Sequence[memoryview]]
+"""Sends data to all other ranks, and returns what each of them sent, in the order of their ranks."""
+
+
+class TensorGroup:
+    """This process's rank in a tensor group. It has the methods of `mx.distributed.Group` that mlx-lm's models use."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank, self._size = rank, size
+        self.exchange: Exchange | None = None
+        """None while there are no other ranks, such as during a warm-up: then each all-reduce gives this rank's own part."""
+
+        self.mlx_group: mx.distributed.Group | None = None
+        """MLX's group of the same ranks, if it adds up the results. `exchange` is still needed for other agreements."""
+
+    def rank(self) -> int:
+        return self._rank
+
+    def size(self) -> int:
+        return self._size
+
+    def parts(self, own: mx.array) -> list[mx.array]:
+        """The arrays that the ranks have in the place of `own`, by rank. Waits for all of them."""
+        if self.exchange is None:
+            return [own] * self._size
+        spec = spec_of(own)
+        parts = [from_bytes(spec, data) for data in self.exchange(to_bytes(own))]
+        parts.insert(self._rank, own)
+        return parts
+
+    def all_sum(self, own: mx.array) -> mx.array:
+        if self.mlx_group is not None:
+            return _computed(_mlx_all_sum(own, group=self.mlx_group))
+        return own if self.exchange is None else reduce(add, self.parts(own))
+
+    def all_gather(self, own: mx.array) -> mx.array:
+        if self.mlx_group is not None:
+            return _computed(_mlx_all_gather(own, group=self.mlx_group))
+        return mx.concatenate(self.parts(own), axis=0)
+
+    @contextmanager
+    def disconnected(self) -> Generator[None]:
+        """A context for layers whose outputs are not needed: their all-reduces wait for no other rank."""
+        before = self.exchange, self.mlx_group
+        self.exchange = self.mlx_group = None
+        try:
+            yield
+        finally:
+            self.exchange, self.mlx_group = before
+
+    def least(self, numbers: Sequence[int]) -> list[int]:
+        """The least value of each number over all ranks."""
+        ranks: Any = mx.stack(self.parts(mx.array(list(numbers), mx.int32))).min(axis=0).tolist()
+        return ranks
+
+
+class Division(NamedTuple):
+    """How a matrix is divided: each rank keeps the same part of each of its equal blocks."""
+
+    by_columns: bool
+    blocks: int
+    """By rows mostly one, otherwise for example one for each expert. By columns, each row is a block."""
+
+
+def shard(model: nn.Module, group: TensorGroup) -> dict[str, Division]:
+    """Keep only this rank's part of each weight of the model's layers, lazily.
+
+    Returns:
+        How the matrices of the layers are divided, by their paths.
+
+    Raises:
+        NotSplittable: mlx-lm cannot divide the model by this number of ranks.
+    """
+    _patch_all_reduce()
+    sharded: Any = model
+    inside = {id(array) for layer in layers_of(model) for _, array in _parameters(layer)}
+    matrices = {id(array): (name, array) for name, array in _parameters(model) if id(array) in inside}
+    # Some models (qwen3_5) divide the LM head, too. All ranks would then exchange logits, even those of a prompt. So their
+    # LM head is restored.
+    before = [(module, dict(module), dict(vars(module))) for module in dividing_heads(model)]
+    try:
+        with _recorded_divisions() as divisions:
+            sharded.shard(group)
+    except (AssertionError, ValueError) as error:
+        raise NotSplittable(
+            f"the model cannot be divided by {group.size()} ranks: {error}", expected="a divisor of its heads"
+        ) from error
+    for module, items, attributes in before:
+        dict.clear(module)
+        dict.update(module, items)
+        vars(module).clear()
+        vars(module).update(attributes)
+    still_whole = {id(array) for _, array in _parameters(model)}
+    return {
+        name: division
+        for key, (name, array) in matrices.items()
+        if key not in still_whole and (division := _division(array, divisions.get(key)))
+    }
+
+
+def _parameters(module: nn.Module) -> list[tuple[str, mx.array]]:
+    flat: Any = tree_flatten(module.parameters())
+    return flat
+
+
+@contextmanager
+def _recorded_divisions() -> Generator[dict[int, Any]]:
+    """Records along which axis MLX divides each array, by the array's id, while this context is open."""
+    found: dict[int, Any] = {}
+    functions = distributed.__dict__
+    original = functions["_shard"]  # all of MLX's functions that shard call it
+
+    def recording(parameters: Any, division_of: Callable[[str, mx.array], Any], group: Any = None) -> Any:
+        def noted(path: str, array: mx.array) -> Any:
+            found[id(array)] = division_of(path, array)
+            return found[id(array)]
+
+        return original(parameters, noted, group)
+
+    functions["_shard"] = recording
+    try:
+        yield found
+    finally:
+        functions["_shard"] = original
+
+
+def _division(array: mx.array, recorded: Any) -> Division | None:
+    """What MLX's axis and segments mean. None if the array is divided in another way."""
+    axis, segments = recorded if isinstance(recorded, tuple) else (recorded, 1)
+    if array.ndim < 2 or not isinstance(axis, int) or not isinstance(segments, int):
+        return None
+    axis %= array.ndim
+    return (
+        Division(axis == array.ndim - 1, math.prod(array.shape[:axis]) * segments) if axis >= array.ndim - 2 else None
+    )
+
+
+def dividing_heads(model: nn.Module) -> list[nn.Module]:
+    """The modules of a model that exchange logits when it is sharded: they are outside its layers and know their group."""
+    inside = {id(module) for layer in layers_of(model) for module in layer.modules()}
+    return [module for module in model.modules() if id(module) not in inside and "sharding_group" in vars(module)]
+
+
+def _patch_all_reduce() -> None:
+    """Let the functions that sharded layers call accept a `TensorGroup`, too, and those that shard them GGUF's blocks."""
+    if mx.distributed.all_sum is _all_sum:
+        return
+    for kind, sharding in (
+        (distributed.QuantizedAllToShardedLinear, "all-to-sharded"),
+        (distributed.QuantizedShardedToAllLinear, "sharded-to-all"),
+    ):
+        kind.from_quantized_linear = _sharding(kind.from_quantized_linear, sharding)
+    mx.distributed.all_sum, mx.distributed.all_gather = _all_sum, _all_gather
+    distributed.sum_gradients = _sum_gradients
+    for name, module in list(sys.modules.items()):  # models with experts have imported it by name
+        if name.startswith("mlx_lm.models.") and "sum_gradients" in vars(module):
+            vars(module)["sum_gradients"] = _sum_gradients
+    minimax.ShardedRMSNorm.__call__ = _sharded_norm
+
+
+def _sharded_norm(self: Any, x: mx.array) -> mx.array:
+    """MiniMax's RMS norm over the heads of all ranks. mlx-lm compiles it, and compiled code cannot wait for our all-reduce."""
+    wide = x.astype(mx.float32)
+    mean = _all_sum(wide.square().sum(-1, keepdims=True), group=self.group) / (x.shape[-1] * self.group.size())
+    return (wide * mx.rsqrt(mean + self.eps) * self.weight).astype(x.dtype)
+
+
+def _sharding(original: Callable[..., nn.Module], sharding: str) -> Any:
+    def from_quantized_linear(layer: nn.Module, *, segments: Any = 1, group: Any = None) -> nn.Module:
+        if isinstance(layer, BlockLinear):
+            return layer.shard(sharding, segments, group)
+        return original(layer, segments=segments, group=group)
+
+    return staticmethod(from_quantized_linear)
+
+
+_mlx_all_sum, _mlx_all_gather = mx.distributed.all_sum, mx.distributed.all_gather
+_mlx_sum_gradients: Any = distributed.sum_gradients
+
+
+def _all_sum(x: mx.array, *, group: Any = None, **options: Any) -> mx.array:
+    if not isinstance(group, TensorGroup):
+        return _mlx_all_sum(x, group=group, **options)
+    return host_call(group.all_sum, x, x.shape)
+
+
+def _all_gather(x: mx.array, *, group: Any = None, **options: Any) -> mx.array:
+    if not isinstance(group, TensorGroup):
+        return _mlx_all_gather(x, group=group, **options)
+    return host_call(group.all_gather, x, (x.shape[0] * group.size(), *x.shape[1:]))
+
+
+def _computed(exchanged: mx.array) -> mx.array:
+    """Compute `exchanged` now. Otherwise MLX would leave out what a rank does not need, such as the last all-reduce on
+    ranks without the LM head, and the others would wait for it. And after the loss of a rank, only the first all-reduce fails:
+    any further one waits forever, so none may be begun before.
+    """
+    mx.eval(exchanged)
+    return exchanged
+
+
+def _sum_gradients(group: Any) -> Callable[[mx.array], mx.array]:
+    """Only training needs gradients. Without this, each matrix product would call a function of MLX for nothing."""
+    return _same if isinstance(group, TensorGroup) else _mlx_sum_gradients(group)
+
+
+def _same(x: mx.array) -> mx.array:
+    return x

@@ -1,0 +1,200 @@
+"""A draft model for speculative decoding: small enough to propose tokens faster than the large model computes them.
+
+It follows one session at a time. Its KV cache has the tokens that it was given and its draft tokens; rejected ones are
+dropped when the right tokens are known. Recurrent states and sliding windows are saved before the first draft token. After a
+rejection they are restored, and the accepted tokens run again in the next step, together with the new one.
+
+To draft a sampled token, it samples from its own logits with the same random numbers. So both models mostly choose the same
+token where their probabilities are similar.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.models.cache import BatchKVCache, KVCache
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
+from meshinfer.engine.mlx.caches.cache_parts import parts_of
+from meshinfer.engine.mlx.loading.loader import LoadedSeat
+from meshinfer.engine.mlx.machine.platform import uses_gpu_path
+from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
+from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.topology.kv_format import KvFormat
+
+_PLAIN = KVCache, BatchKVCache
+_MOST_SINGLE_STEPS = 3
+"""So many tokens run as captured steps. One step for all would build a graph, and the next ones would capture again."""
+
+
+def shown_to(goes_on: Callable[[Sample], bool], drafted: Sequence[Sample]) -> list[int]:
+    """The ids of a draft that is complete already."""
+    for sample in drafted:
+        goes_on(sample)
+    return [each.token_id for each in drafted]
+
+
+class DraftModel:
+    """All layers of a small model, with the caches of one session.
+
+    Args:
+        seat: the loaded layers.
+        context_tokens: the longest text that it can follow.
+        vocab_size: number of token ids of the model for which it drafts.
+    """
+
+    def __init__(self, seat: LoadedSeat, context_tokens: int, vocab_size: int) -> None:
+        self._stage = seat.stage
+        self._is_on_gpu = uses_gpu_path()
+        self._own_vocab_size = seat.vocab_size
+        self._vocab_size = min(seat.vocab_size, vocab_size)
+        self._context_tokens = self._longest_tokens = context_tokens
+        self._cached: list[int] = []
+        """The tokens in its caches."""
+        self._captured = CapturedSteps(self._stage)
+        """On a CPU, building the graph takes as long as reading a small model's weights."""
+        self.is_truncatable = all(type(cache) is KVCache for cache in self._stage.make_cache())
+        if self._is_on_gpu or not (self.is_truncatable and self._stage.structure.batches):
+            self._captured.disable()
+        self._caches = self._new_caches()
+        self._saved: list[tuple[Any, dict[str, Any]]] = []
+        """Each cache that cannot be truncated, with its attributes after `_saved_length` tokens."""
+        self._saved_length = 0
+        self.can_speculate = self._stage.recurrences is not None
+        """Whether its KV cache can drop rejected draft tokens."""
+
+    def set_limit(self, tokens: int) -> None:
+        """Follow no text that is longer: memory is reserved for this many tokens."""
+        self._context_tokens = min(self._longest_tokens, tokens)
+
+    def set_kv_format(self, kv_format: KvFormat) -> None:
+        self._stage.kv_format = kv_format
+        self.forget()
+
+    def forget(self) -> None:
+        """Free the caches. Call this before another session is followed."""
+        self._captured.clear()
+        self._cached, self._caches = [], self._new_caches()
+        self._saved, self._saved_length = [], 0
+
+    def uncached(self, tokens: Sequence[int]) -> int:
+        """How many of `tokens` are not in its KV cache. Other tokens in their place are dropped."""
+        shared = shared_length(self._cached, list(tokens))
+        if shared < len(self._cached):
+            self._roll_back(shared)
+        return len(tokens) - len(self._cached)
+
+    def can_follow(self, tokens: Sequence[int], further: int) -> bool:
+        """Whether `tokens` and `further` ones fit its context and vocabulary."""
+        new = tokens[len(self._cached) :]
+        return len(tokens) + further <= self._context_tokens and max(new, default=0) < self._own_vocab_size
+
+    def prefill(self, tokens: Sequence[int], most: int) -> None:
+        """Prefill at most that many of the uncached `tokens`."""
+        self._run(tokens[len(self._cached) : len(self._cached) + most], gives_logits=False)
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
+    ) -> list[int]:
+        """Draft what follows `tokens`, of which some must be uncached: at most that many tokens, and none from one of `stops` on.
+
+        `sampling` tells how the token after the given ones is sampled.
+
+        Raises:
+            MeshinferError: the model's logits are not numbers, or `sampling` has a bias for tokens that it does not know.
+        """
+        known, new = list(tokens), tokens[len(self._cached) :]
+        self._saved = []
+        if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
+            return shown_to(goes_on, self._propose_at_once(known, most, first, stops))
+        while len(known) < len(tokens) + most:
+            logits = self._run(new, gives_logits=True)
+            if len(known) == len(tokens):
+                self._save(len(known))
+            (sample,) = sample_tokens(logits, [sampling(known)], self._vocab_size)
+            if sample.token_id in stops:
+                break
+            new = [sample.token_id]
+            known += new
+            if not goes_on(sample):
+                break
+        return known[len(tokens) :]
+
+    def _propose_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[Sample]:
+        """As `propose`, with one wait for the GPU: each step takes the token of the one before from the device."""
+        ids = mx.array(known[len(self._cached) :], mx.int32)
+        steps: list[SubmittedSamples] = []
+        try:
+            for index in range(first.index, first.index + most):
+                outputs: Any = self._stage(ids[None], (), self._caches)
+                if not steps:
+                    self._save(len(known))
+                steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
+                ids = steps[-1].tokens
+            drafted = [step.read()[0] for step in reversed(steps)][::-1]  # the last one waits for all
+        except MeshinferError:
+            self.forget()
+            raise
+        self._cached = known + [each.token_id for each in drafted[:-1]]
+        drafted = list(takewhile(lambda each: each.token_id not in stops, drafted))
+        self.uncached(known + [each.token_id for each in drafted])
+        return drafted
+
+    def _new_caches(self) -> list[Any]:
+        caches = self._stage.make_cache()
+        return [BatchKVCache([0]) for _ in caches] if self._captured.can_capture(1) else caches
+
+    def _parts(self) -> list[Any]:
+        return [part for cache in self._caches for part in parts_of(cache)]
+
+    def _save(self, length: int) -> None:
+        """The copies share their memory with the caches until these change."""
+        self._saved = [(part, copy.deepcopy(vars(part))) for part in self._parts() if type(part) not in _PLAIN]
+        self._saved_length = length
+
+    def _roll_back(self, length: int) -> None:
+        """Keep at most `length` tokens."""
+        plain = [part for part in self._parts() if type(part) in _PLAIN]
+        if len(plain) < len(self._parts()):
+            if not self._saved or length < self._saved_length:
+                self.forget()
+                return
+            for part, attributes in self._saved:
+                vars(part).update(attributes)
+            length, self._saved = self._saved_length, []
+        if not self._captured.rewind(0, len(self._cached) - length):
+            for part in plain:
+                part.trim(len(self._cached) - length)
+        del self._cached[length:]
+
+    def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
+        if not (self._captured.can_capture(1) and 0 < len(tokens) <= _MOST_SINGLE_STEPS):
+            self._captured.drop(0)
+            return self._evaluate(tokens, gives_logits=gives_logits)
+        logits = None
+        for token in tokens:
+            if (logits := self._captured.run(0, mx.array([[token]], mx.int32), (), self._caches)) is None:
+                logits = self._evaluate([token], gives_logits=gives_logits)
+            else:
+                self._cached.append(token)
+        return logits
+
+    def _evaluate(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
+        outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)
+        last = outputs[:, -1, :] if gives_logits else ()  # what is not evaluated is not computed
+        evaluate = mx.async_eval if self._is_on_gpu and gives_logits else mx.eval  # sampling waits for the logits
+        evaluate(last, self._stage.state_arrays(self._caches))
+        self._cached += tokens
+        return last

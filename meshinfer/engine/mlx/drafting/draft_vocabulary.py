@@ -1,0 +1,54 @@
+"""The part of the LM head from which an MTP head drafts.
+
+With 248,000 rows, the LM head is 90 % of the bytes that a draft token reads. BPE gives frequent tokens low ids, and special
+tokens come last. So these rows suffice for English and code. All other logits are minus infinity, which keeps the sampler's
+random numbers aligned with the model's. Text that uses other ids, such as other scripts, gets the whole LM head.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import mlx.core as mx
+
+from meshinfer.engine.mlx.drafting.mtp_layers import ModelParts
+
+LOW_IDS = 65_536
+"""With Qwen's vocabulary, these cover over 99 % of English and code."""
+HIGH_IDS = 1024
+_PANEL_ROWS = 64
+"""The CPU kernels interleave up to this many rows, so a slice must begin at a multiple."""
+_RECENT_TOKENS, _MOST_OUTSIDE = 64, 3
+"""Each token outside is a rejection. At about 8 %, that costs what the smaller head saves."""
+
+
+class DraftVocabulary:
+    """Two views of a loaded model's LM head. They take no memory."""
+
+    def __init__(self, model: ModelParts) -> None:
+        self._model = model
+        head = model.embedding if model.is_tied else model.text_model["lm_head"]
+        rows = len(head.get("weight", ()))
+        self._outside = range(LOW_IDS, (rows - HIGH_IDS) // _PANEL_ROWS * _PANEL_ROWS)
+        has_only_rows = all(isinstance(each, mx.array) and each.shape[:1] == (rows,) for each in head.values())
+        is_worthwhile = has_only_rows and len(self._outside) >= LOW_IDS // 2
+        self._parts = [_rows(head, 0, LOW_IDS), _rows(head, self._outside.stop, rows)] if is_worthwhile else []
+
+    def head_for(self, tokens: Sequence[int]) -> Callable[[mx.array], mx.array]:
+        """The function from hidden states to logits, for a draft after `tokens`."""
+        is_covered = sum(token in self._outside for token in tokens[-_RECENT_TOKENS:]) <= _MOST_OUTSIDE
+        return self._logits if self._parts and is_covered else self._model.logits
+
+    def _logits(self, hidden: mx.array) -> mx.array:
+        low, high = (part.as_linear(hidden) if self._model.is_tied else part(hidden) for part in self._parts)
+        return mx.concatenate([low, mx.full((len(hidden), len(self._outside)), -mx.inf, low.dtype), high], axis=-1)
+
+
+def _rows(layer: Any, start: int, end: int) -> Any:
+    part = copy.copy(layer)
+    for name, array in layer.items():
+        part[name] = array[start:end]
+    mx.eval(part.parameters())  # the CPU kernels take only evaluated weights for stored ones
+    return part

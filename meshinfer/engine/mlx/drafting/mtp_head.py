@@ -1,0 +1,267 @@
+"""A model's multi-token prediction (MTP) head on its last stage. It proposes draft tokens for one session.
+
+**Hidden states.** The head reads the output of the model's final norm. A decode step may be a captured graph, or may have been
+built or submitted ahead, and all of these keep only the logits. So in a step of one token, the model appends the hidden state to
+its logits, and `MlxMtpHead.split` takes it off again.
+
+**KV cache.** As in training, entry i is computed from the model's hidden state of token i and the embedding of token i+1. Further
+draft tokens are computed from the head's own outputs. Their entries are dropped at once, also for tokens that will be accepted.
+The cache has the latest `MTP_WINDOW_TOKENS` at most. When it is full, its later half is computed again from the hidden states.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx_lm.models.cache import trim_prompt_cache
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
+from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.drafting.draft_model import shown_to
+from meshinfer.engine.mlx.drafting.draft_vocabulary import DraftVocabulary
+from meshinfer.engine.mlx.drafting.mtp_layers import MODEL_ERRORS, HeadLayers, ModelParts, embedding_tensors, open_head
+from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver, parameters_of
+from meshinfer.engine.mlx.loading.structure import override_call
+from meshinfer.engine.mlx.loading.tensor_uses import PartialFiles
+from meshinfer.engine.mlx.machine.memory import wire_weights
+from meshinfer.engine.mlx.machine.platform import Platform, uses_gpu_path
+from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
+from meshinfer.engine.mlx.stage import Stage, state_of
+from meshinfer.models.formats.filenames import STORED_RANGES
+from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
+from meshinfer.wire.steps import StepControl
+
+log = logging.getLogger(__name__)
+
+_CHUNK_TOKENS = 128
+"""Entries of its KV cache that it computes at once. More would need more memory than a prefill chunk of the model."""
+
+
+class MlxMtpHead:
+    """The head's `layers`, attached to the last `stage` until `release`. `vocab_size` is the number of token ids."""
+
+    def __init__(self, layers: HeadLayers, stage: Stage, vocab_size: int) -> None:
+        self._layers, self._vocab_size = layers, vocab_size
+        self._model = ModelParts.of(stage.model)
+        self._width = self._model.width
+        self._vocabulary = DraftVocabulary(self._model)
+        self._normed: mx.array | None = None
+        """The final norm's latest output, lazy."""
+        self._latest: mx.array | None = None
+        """The hidden states of the step that has just run, [tokens, width]."""
+        self._start = 0
+        """Position of the first token that it holds."""
+        self._tokens: list[int] = []
+        self._hidden: mx.array | None = None
+        """[window, width]. The first rows are the hidden states of `_tokens`."""
+        self._cache = layers.make_cache()
+        self._entries: list[int] = []
+        """For each entry of `_cache`, the token whose embedding it was computed from."""
+        self._classes = self._attach(stage.model)
+
+    def _attach(self, model: nn.Module) -> list[tuple[nn.Module, type[nn.Module]]]:
+        norm = self._model.norm
+        run_norm, run_model = type(norm).__call__, type(model).__call__
+
+        def normed(module: nn.Module, hidden: mx.array) -> mx.array:
+            self._normed = result = run_norm(module, hidden)
+            return result
+
+        def logits(module: nn.Module, tokens: mx.array, *args: Any, **kwargs: Any) -> mx.array:
+            result = run_model(module, tokens, *args, **kwargs)
+            if tokens.shape[1] > 1 or self._normed is None:
+                return result
+            hidden, self._normed = self._normed, None
+            return mx.concatenate([result, hidden], axis=-1)
+
+        return [(norm, override_call(norm, normed)), (model, override_call(model, logits))]
+
+    def skip_call(self) -> None:
+        """The model was called outside a step. Its lazy output would keep that call's arrays alive."""
+        self._normed = None
+
+    def release(self) -> None:
+        """Restore the model. No step may be captured or ahead."""
+        while self._classes:
+            module, before = self._classes.pop()
+            del type(module).__call__  # only a garbage collection frees a class, and this refers to the head
+            module.__class__ = before
+
+    def split(self, control: StepControl, length: int, outputs: Any) -> Any:
+        """The logits among the `outputs` of a step of `length` tokens. Keeps the hidden states, if the step feeds the head."""
+        normed, self._normed = self._normed, None  # a lazy array would make the next step copy the KV cache
+        hidden = None if normed is None else normed[0]
+        if length == 1 and outputs is not None:
+            outputs, hidden = outputs[:, : -self._width], outputs[:, -self._width :]
+        self._latest = hidden if control.feeds_head else None
+        return outputs
+
+    def forget(self) -> None:
+        self._hidden = None
+        self._restart(0)
+
+    def follow(self, tokens: Sequence[int]) -> None:
+        hidden, self._latest = self._latest, None
+        if hidden is None:
+            return
+        hidden = hidden[-(MTP_WINDOW_TOKENS // 2) :]
+        position = len(tokens) - len(hidden)
+        held = list(tokens[self._start : position])
+        if held and held == self._tokens[: len(held)]:  # the same session, or a prefix cache hit
+            self._truncate(len(held), shared_length(self._entries, [*held[1:], tokens[position]]))
+        else:
+            self._restart(position)
+        self._append(tokens[position:], hidden)
+        # Later tokens of this step may be rejected draft tokens.
+        while position - self._start - len(self._entries) >= _CHUNK_TOKENS:
+            self._compute(self._tokens, len(self._entries) + _CHUNK_TOKENS)
+            self._evaluate_cache()
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+        goes_on: Callable[[Sample], bool] = lambda _: True,
+    ) -> list[int]:
+        count = len(tokens) - 1 - self._start
+        if not len(self._entries) < count <= len(self._tokens):
+            return []
+        own = tokens[self._start :]
+        while count - len(self._entries) > _CHUNK_TOKENS:
+            self._compute(own, len(self._entries) + _CHUNK_TOKENS)
+            self._evaluate_cache()
+        if count - len(self._entries) > 1:  # their outputs are not needed, so only their keys and values are computed
+            self._compute(own, count - 1)
+        try:
+            return self._draft(list(tokens), self._compute(own, count), most, sampling, stops, goes_on)
+        finally:
+            self._truncate(count, count)
+
+    def _draft(
+        self,
+        known: list[int],
+        hidden: mx.array,
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int],
+        goes_on: Callable[[Sample], bool],
+    ) -> list[int]:
+        """Sample from the head's output `hidden`, and then from its outputs for these samples."""
+        waits_once = uses_gpu_path() and not needs_history(sampling(known).sampling)
+        submitted: list[SubmittedSamples] = []
+        ids, first, logits_of = mx.array(known[-1:]), len(known), self._vocabulary.head_for(known)
+        for index in range(most):
+            if index:
+                hidden = self._run(ids[None], hidden)
+                self._entries.append(known[-1])
+            logits, inputs = logits_of(hidden[:, -1]), [sampling(known)]
+            if waits_once:
+                submitted.append(SubmittedSamples(logits, inputs, self._vocab_size))
+                ids = submitted[-1].tokens
+                known.append(0)  # without penalties, only their number matters
+                continue
+            (sample,) = sample_tokens(logits, inputs, self._vocab_size)
+            if sample.token_id in stops:
+                break
+            known.append(sample.token_id)
+            if not goes_on(sample):
+                break
+            ids = mx.array(known[-1:])
+        if not waits_once:
+            return known[first:]
+        drafted = [step.read()[0] for step in reversed(submitted)][::-1]
+        return shown_to(goes_on, list(takewhile(lambda each: each.token_id not in stops, drafted)))
+
+    def _append(self, tokens: Sequence[int], hidden: mx.array) -> None:
+        if self._hidden is None:
+            self._hidden = mx.zeros((MTP_WINDOW_TOKENS, self._width), hidden.dtype)
+        if len(self._tokens) + len(tokens) > MTP_WINDOW_TOKENS:
+            dropped = len(self._tokens) + len(tokens) - MTP_WINDOW_TOKENS // 2
+            kept = self._tokens[dropped:]
+            self._hidden = self._hidden[(mx.arange(MTP_WINDOW_TOKENS) + dropped) % MTP_WINDOW_TOKENS]
+            self._restart(self._start + dropped)
+            self._tokens = kept
+        self._hidden[len(self._tokens) : len(self._tokens) + len(tokens)] = hidden
+        self._tokens += tokens
+        (mx.async_eval if uses_gpu_path() else mx.eval)(self._hidden)
+
+    def _compute(self, tokens: Sequence[int], end: int) -> mx.array:
+        """Extend the KV cache to `end` entries, lazily, and return their outputs. `tokens` begin with the first held one."""
+        assert self._hidden is not None
+        first = len(self._entries)
+        self._entries += tokens[first + 1 : end + 1]
+        return self._run(mx.array([self._entries[first:]], mx.int32), self._hidden[None, first:end])
+
+    def _run(self, tokens: mx.array, hidden: mx.array) -> mx.array:
+        """A separate head may have another float type than the model."""
+        return self._layers(self._model.embedding(tokens), hidden, self._cache).astype(hidden.dtype)
+
+    def _evaluate_cache(self) -> None:
+        mx.eval([state_of(entry) for entry in self._cache])
+
+    def _truncate(self, tokens: int, entries: int) -> None:
+        del self._tokens[tokens:]
+        if len(self._entries) > entries:
+            trim_prompt_cache(self._cache, len(self._entries) - entries)
+            del self._entries[entries:]
+
+    def _restart(self, position: int) -> None:
+        self._start, self._tokens = position, []
+        self._cache, self._entries = self._layers.make_cache(), []
+
+
+def load_head(
+    directory: Path,
+    head_directory: Path,
+    seat: LoadedSeat,
+    platform: Platform,
+    progress: LoadObserver,
+    still_come: Callable[[], bool],
+) -> MlxMtpHead | None:
+    """Load a head for the last `seat` of the model in `directory`. The seat also works without it, so errors are logged.
+
+    `head_directory` is the same, or that of a separate head. `still_come` returns whether parts of the files are being fetched.
+    """
+    try:
+        if (layers := open_head(head_directory)) is None:
+            return None
+        model = ModelParts.of(seat.stage.model)
+        if model.width != layers.parts.width:
+            raise BadInput(f"its hidden size is {layers.parts.width}", expected=str(model.width))
+        if platform.keeps_weights:
+            compute_in_float32(layers.model)
+        elif platform.computes_float32:
+            layers.model.set_dtype(mx.float32)
+        arrays = list(parameters_of(layers.model).values())
+        if not (seat.stage.is_first or model.is_tied):
+            arrays += parameters_of(model.embedding).values()
+        total = sum(array.nbytes for array in arrays)
+        progress(0, total, total)
+        if (directory / STORED_RANGES).exists():
+            tensors = embedding_tensors(directory) | (layers.tensors if head_directory == directory else {})
+            files = PartialFiles(directory, tensors, [tensors.values()], still_come)
+            files.wait_for(0, lambda there: progress(int(there * total), total, total))
+            tensors.clear()
+        layers.tensors.clear()  # otherwise they would stay in memory beside the parameters that are made of them
+        for array in arrays:
+            mx.eval(array)
+        wire_weights()
+        for length in () if platform.computes_float32 else (2, 1):  # a GPU compiles kernels in its first steps
+            mx.eval(layers.dummy_step(length, seat.stage.structure.float_dtype)[0])
+        progress(total, total, 0)
+        return MlxMtpHead(layers, seat.stage, seat.vocab_size)
+    except (MeshinferError, *MODEL_ERRORS) as error:
+        log.warning("the model runs without its MTP head: %s", error)
+        return None
+    finally:
+        mx.clear_cache()

@@ -1,0 +1,234 @@
+"""Builds the layers of a multi-token prediction (MTP) head from a model's files, with lazy parameters.
+
+A head is a decoder layer of the model's own kind, between a projection and a norm:
+
+    embedding of token i+1 ──enorm──┐
+                                    ├──eh_proj──layers──norm──▶ the model's LM head gives the logits of token i+2
+    hidden state of token i ─hnorm──┘
+
+mlx-lm drops these tensors. Here it loads them as a model of the same type that has only the head's layers. So its code
+stacks experts, absorbs latent attention, and knows every quantisation.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx_lm.models.base import create_attention_mask
+from mlx_lm.models.cache import CacheList, make_prompt_cache
+from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.engine.mlx.loading.headers import directory_with
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, recorded_tensors
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS, common_name, files_with, head_files, name_in_head
+from meshinfer.models.formats.safetensors import read_header
+
+MODEL_ERRORS = (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError)
+"""If config and tensors do not match, mlx-lm's model code fails with any of these."""
+
+_EMBEDDING = re.compile(r"(?:(?:language_)?model\.|backbone\.)+(?:embed_tokens|embeddings)\.\w+")
+_EXPERT = re.compile(r"(.+)\.experts\.(\d+)\.(\w+\.(?:weight|scales|biases))")
+
+
+@dataclass(frozen=True, slots=True)
+class ModelParts:
+    """The modules of one of mlx-lm's models that a head works with."""
+
+    text_model: Any
+    """The module with the LM head, unless that is tied."""
+    body: Any
+    """The module with the embedding, the layers and the final norm."""
+    path: str
+    """Of `body` in the model."""
+    embedding_name: str = "embed_tokens"
+    norm_name: str = "norm"
+
+    @staticmethod
+    def of(model: nn.Module) -> ModelParts:
+        if "backbone" in model:
+            return ModelParts(model, model["backbone"], "backbone", "embeddings", "norm_f")
+        if "language_model" in model:
+            return ModelParts(model["language_model"], model["language_model"]["model"], "language_model.model")
+        return ModelParts(model, model["model"], "model")
+
+    @property
+    def embedding(self) -> Any:
+        return self.body[self.embedding_name]
+
+    @property
+    def norm(self) -> Any:
+        return self.body[self.norm_name]
+
+    @property
+    def width(self) -> int:
+        return self.norm.weight.size
+
+    @property
+    def is_tied(self) -> bool:
+        return "lm_head" not in self.text_model
+
+    def logits(self, hidden: mx.array) -> mx.array:
+        return self.embedding.as_linear(hidden) if self.is_tied else self.text_model["lm_head"](hidden)
+
+
+@dataclass(frozen=True, slots=True)
+class HeadLayers:
+    """A head as a model of mlx-lm, without an embedding and an LM head."""
+
+    model: nn.Module
+    parts: ModelParts
+    tensors: dict[FileTensor, mx.array]
+    """The head's tensors, as they are in the weight files."""
+    has_latent_attention: bool
+
+    def make_cache(self) -> list[Any]:
+        return make_prompt_cache(self.model)
+
+    def __call__(self, embedded: mx.array, hidden: mx.array, cache: list[Any]) -> mx.array:
+        """The head's outputs for `embedded` tokens [1, length, width], each with the `hidden` state of the token before it."""
+        body = self.parts.body
+        hidden = body.eh_proj(mx.concatenate([body.enorm(embedded), body.hnorm(hidden)], axis=-1))
+        first = cache[0][0] if isinstance(cache[0], CacheList) else cache[0]
+        mask = create_attention_mask(hidden, first, return_array=self.has_latent_attention)
+        caches = iter(cache)
+        for layer in body.layers:
+            attends = getattr(layer, "block_type", "*") == "*"  # Nemotron-H's experts are layers without a cache
+            hidden = layer(hidden, mask=mask, cache=next(caches) if attends else None)
+        return self.parts.norm(hidden)
+
+    def dummy_step(self, length: int, dtype: mx.Dtype = mx.float32) -> tuple[mx.array, list[Any]]:
+        """The outputs and the KV cache after a step of zeros, lazy."""
+        zeros, cache = mx.zeros((1, length, self.parts.width), dtype), self.make_cache()
+        return self(zeros, zeros, cache), cache
+
+
+def open_head(directory: Path) -> HeadLayers | None:
+    """Build the head of the model in `directory`, or the separate head there. Reads no tensor. None if the files have none.
+
+    Raises:
+        CorruptModel: the head is incomplete, or does not match the config.
+    """
+    if not (files := head_files(directory)):
+        return None
+    config = read_json(directory / CONFIG)
+    try:
+        is_original = all(_is_original(directory / file) for file in files)
+        with recorded_tensors() as tensors, directory_with(directory, files) as chosen:
+            model, used = _load(chosen, config, is_original=is_original)
+        own = {(file, name): array for (file, name), array in tensors.items() if name in used}
+        has_latent_attention = any("embed_q" in module for module in model.modules())
+        layers = HeadLayers(model, ModelParts.of(model), own, has_latent_attention)
+        layers.dummy_step(2)
+    except MODEL_ERRORS as error:
+        reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        raise CorruptModel(f"the MTP head in {directory} cannot be built ({reason})") from error
+    return layers
+
+
+def embedding_tensors(directory: Path) -> dict[FileTensor, mx.array]:
+    """The tensors of the embedding of the model in `directory`, lazy."""
+    with recorded_tensors() as tensors:
+        for file in files_with(directory, _EMBEDDING.fullmatch):
+            mx.load(str(directory / file))
+    return {(file, name): array for (file, name), array in tensors.items() if _EMBEDDING.fullmatch(name)}
+
+
+def _is_original(path: Path) -> bool:
+    return (json.loads(read_header(path)[1]).get("__metadata__") or {}).get("format") == "pt"
+
+
+def _load(directory: Path, config: Mapping[str, Any], *, is_original: bool) -> tuple[nn.Module, set[str]]:
+    """The head as a model, and the names of the tensors that it uses."""
+    head_config = _head_config(config)
+    model_class, arguments_class = _get_classes(head_config)
+    is_qwen = FAMILIES[head_config["model_type"]] == "qwen"
+    used: set[str] = set()
+
+    def build(arguments: Any) -> nn.Module:
+        model: Any = model_class(arguments)
+        parts, sanitize = ModelParts.of(model), model.sanitize
+        parts.text_model.pop("lm_head", None)
+        del parts.body[parts.embedding_name]
+        parts.body.enorm, parts.body.hnorm = (nn.RMSNorm(parts.width, parts.norm.eps) for _ in range(2))
+        parts.body.eh_proj = nn.Linear(2 * parts.width, parts.width, bias=False)
+
+        def of_head(weights: dict[str, mx.array]) -> Any:
+            paths = {name: path for name in weights if (path := _path_in(parts, config, name))}
+            used.update(paths)
+            renamed = {path: weights[name] for name, path in paths.items()}
+            if is_qwen:
+                renamed = _with_shifted_norms(_with_stacked_experts(renamed), parts.path, is_original=is_original)
+            return sanitize(renamed)
+
+        model.sanitize = of_head
+        return model
+
+    def classes(config: dict[str, Any]) -> Any:
+        del config
+        return build, arguments_class
+
+    return load_model(directory, lazy=True, model_config=head_config, get_model_classes=classes)[0], used
+
+
+def _head_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """The config of a model that has only the head's layers."""
+    model_type: str = SEPARATE_HEADS.get(config["model_type"]) or config["model_type"]
+    text = {**config.get("text_config", config), "num_hidden_layers": 1}
+    match FAMILIES[model_type]:
+        case "qwen":
+            text |= {"full_attention_interval": 1, "decoder_sparse_step": 1, "mlp_only_layers": []}
+        case "deepseek":
+            text["first_k_dense_replace"] = 0
+        case "nemotron":
+            pattern, types = text.get("mtp_hybrid_override_pattern"), text.get("mtp_layers_block_type")
+            text |= {"hybrid_override_pattern": pattern, "layers_block_type": types, "layer_types": None}
+    # Per-layer settings belong to the model. mlx-lm infers the head's settings from the shapes of its scales.
+    given = config.get("mtplx_mtp_quantization") or config.get("quantization") or {}
+    quantization = {key: given[key] for key in ("group_size", "bits", "mode") if key in given}
+    return text | {"model_type": model_type, "text_config": text, "quantization": quantization or None}
+
+
+def _path_in(parts: ModelParts, config: Mapping[str, Any], tensor: str) -> str | None:
+    """The path that a tensor of the files has in the head's model. None if the head does not need it."""
+    own = name_in_head(config, tensor)
+    name = own and common_name(own, len(parts.body.layers))
+    return name and f"{parts.path}.{re.sub(r'^norm', parts.norm_name, name)}"
+
+
+def _with_stacked_experts(weights: Mapping[str, mx.array]) -> dict[str, mx.array]:
+    """mlx-lm does not stack Qwen 3.5's experts. For Qwen3-Next, unstacked experts would make it shift the norms."""
+    others: dict[str, mx.array] = {}
+    experts: dict[str, dict[int, mx.array]] = {}
+    for path, array in weights.items():
+        if expert := _EXPERT.fullmatch(path):
+            experts.setdefault(f"{expert[1]}.switch_mlp.{expert[3]}", {})[int(expert[2])] = array
+        else:
+            others[path] = array
+    return others | {path: mx.stack([each[n] for n in range(len(each))]) for path, each in experts.items()}
+
+
+def _with_shifted_norms(weights: Mapping[str, mx.array], body: str, *, is_original: bool) -> dict[str, mx.array]:
+    """Add 1 to the weights of norms, as far as they are still centred on 0, as in Qwen's original files.
+
+    Converters shift all of a head's norms, none, or only those in its layer. The values tell which: unshifted, the mean of
+    `enorm` is negative (-0.44 in Qwen3.6-27B), and that of the layer's first norm is about 0. This stays lazy.
+    """
+    shifts_outer = shifts_inner = mx.array(is_original)
+    if not is_original:
+        shifts_outer = weights[f"{body}.enorm.weight"].astype(mx.float32).mean() < 0
+        first = weights[f"{body}.layers.0.input_layernorm.weight"].astype(mx.float32)
+        shifts_inner = shifts_outer & (first.mean() < 0.5)
+    return {
+        path: array + (shifts_inner if ".layers." in path else shifts_outer) if path.endswith("norm.weight") else array
+        for path, array in weights.items()
+    }

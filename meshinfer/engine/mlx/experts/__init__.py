@@ -1,0 +1,1 @@
+"""Routed experts that stay on the disk. Read `expert_cache` first."""

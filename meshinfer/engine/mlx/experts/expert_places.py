@@ -1,0 +1,256 @@
+"""Finds the bytes of each routed expert in a model's files, without reading any.
+
+Most conversions store a layer's experts as the model uses them: one stack for each parameter. Makers' checkpoints have
+a tensor for each expert, or fused, interleaved or transposed ones, which the model's `sanitize` rearranges. So the model is
+built once more under `mx.export_function`, and the exported operations are applied to offsets and strides:
+
+    file tensor ── Split, Slice, Transpose, View, Reshape, Concatenate … ──▶ parameter ── [expert] ──▶ ByteView
+
+FP8 and AWQ checkpoints have no such place: the loader computes their experts from several tensors.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx.utils import tree_flatten
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.mlx.loading.structure import layers_of
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, recorded_tensors, tensor_places
+
+Run = tuple[int, int]
+"""A count, and a stride in bytes."""
+
+_RESHAPES = frozenset({"Reshape", "Flatten", "Unflatten", "Squeeze", "ExpandDims", "View"})
+_FURTHER_ARGUMENTS = ((), ("weights",), ("weights", "shared", "residual"))
+"""What known expert modules take after inputs and indices (`engine.mlx.experts.expert_cache`)."""
+_BYPASSING = frozenset({"mlx_vlm.models.inkling2.language"})
+"""Models that use their experts' weights without calling the module."""
+
+
+@dataclass(frozen=True, slots=True)
+class ByteView:
+    """Bytes of a file tensor, in the order of nested loops."""
+
+    tensor: FileTensor
+    offset: int
+    """From the start of the file."""
+    runs: tuple[Run, ...]
+    """The loops, outermost first. The last one has the stride 1."""
+
+    @property
+    def size(self) -> int:
+        return math.prod(count for count, _ in self.runs)
+
+    @property
+    def end(self) -> int:
+        return self.offset + sum((count - 1) * stride for count, stride in self.runs) + 1
+
+    def axes(self, shape: Sequence[int]) -> list[list[Run]]:
+        """The loops of each axis of an array with these bytes, and last those of one element."""
+        rest, axes = list(self.runs), list[list[Run]]()
+        for length in shape:
+            axes.append([])
+            missing = length
+            while missing > 1:
+                count, stride = rest.pop(0)
+                taken = min(count, missing)
+                if max(count, missing) % taken:
+                    raise _refusal("their tensors are reshaped across a stride")
+                axes[-1].append((taken, stride * (count // taken)))
+                rest[:0] = [(count // taken, stride)] if count > taken else []
+                missing //= taken
+        return [*axes, rest]
+
+    def with_axes(self, axes: Sequence[Sequence[Run]], skipped_bytes: int = 0) -> ByteView:
+        runs: list[Run] = [(1, 1)]
+        for count, stride in reversed([*chain(*axes)]):
+            if stride == runs[0][0] * runs[0][1]:
+                runs[0] = count * runs[0][0], runs[0][1]
+            elif count > 1:
+                runs.insert(0, (count, stride))
+        return ByteView(self.tensor, self.offset + skipped_bytes, tuple(runs))
+
+    def part(self, index: int, parts: int) -> ByteView:
+        """One of equal, consecutive parts."""
+        if len(self.runs) == 1:  # the usual case, in a tenth of the time
+            size = self.runs[0][0] // parts
+            return ByteView(self.tensor, self.offset + index * size, ((size, 1),))
+        first, rest = self.axes([parts])
+        skipped = 0
+        for count, stride in reversed(first):
+            index, own = divmod(index, count)
+            skipped += own * stride
+        return self.with_axes([rest], skipped)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredArray:
+    """An array that consists of equal `parts` along its first axis."""
+
+    shape: tuple[int, ...]
+    parts: tuple[ByteView, ...]
+
+    def row(self, index: int) -> ByteView:
+        """The bytes of `array[index]`."""
+        each = self.shape[0] // len(self.parts)
+        return self.parts[index // each].part(index % each, each)
+
+    def changed(self, shape: tuple[int, ...], change: Callable[[ByteView, list[list[Run]]], ByteView]) -> StoredArray:
+        own = self.shape[0] // len(self.parts), *self.shape[1:]
+        return StoredArray(shape, tuple(change(part, part.axes(own)) for part in self.parts))
+
+
+ExpertPlaces = dict[str, dict[str, StoredArray]]
+"""By the path of an expert module, and of a parameter in it."""
+
+
+def expert_modules(layer: nn.Module) -> Iterator[nn.Module]:
+    """The modules of a layer that are MLPs of routed experts. DeepSeek-V4.1 also has a single stack in its attention."""
+    return (each for each in layer.modules() if sum(map(is_stack, each.values())) > 1)
+
+
+def is_stack(child: Any) -> bool:
+    """Whether it is a module with a matrix for each expert. mlx-vlm and LoRA have classes of their own with such names."""
+    return any(each.__name__.endswith("SwitchLinear") for each in type(child).__mro__)
+
+
+def find_experts(
+    directory: Path,
+    model: nn.Module,
+    tensors: Mapping[FileTensor, mx.array],
+    layers: slice,
+    build: Callable[[], nn.Module],
+) -> ExpertPlaces:
+    """The places of the experts of these `layers`. `build` has made `model` from `tensors`, and it is unchanged since.
+
+    Raises:
+        BadInput: some of them cannot be read from the files one by one.
+    """
+    own = {id(module) for layer in layers_of(model)[layers] for module in expert_modules(layer)}
+    modules = {path: module for path, module in model.named_modules() if id(module) in own}
+    if not modules:
+        return {}
+    if any(type(each).__module__ in _BYPASSING for layer in layers_of(model) for each in layer.modules()):
+        raise _refusal("its code bypasses their module")
+    for module in modules.values():
+        if tuple(inspect.signature(type(module).__call__).parameters)[3:] not in _FURTHER_ARGUMENTS:
+            raise _refusal(f"{type(module).__name__} takes unknown arguments")
+        if any(name.count(".") != 1 or "lora_" in name for name in _parameters(module)):
+            raise _refusal("they have an adapter, or parameters besides their matrices")
+    wanted = {(path, name): array for path, module in modules.items() for name, array in _parameters(module).items()}
+    stored: dict[FileTensor, StoredArray] = {}
+    for file in {file for file, _ in tensors}:
+        for name, begin, end in tensor_places(directory / file):
+            if (file, name) in tensors:
+                view = ByteView((file, name), begin, ((end - begin, 1),))
+                stored[file, name] = StoredArray(tuple(tensors[file, name].shape), (view,))
+    as_stored = {id(array): stored[tensor] for tensor, array in tensors.items() if tensor in stored}
+    if all(id(array) in as_stored for array in wanted.values()):
+        found = [as_stored[id(array)] for array in wanted.values()]
+    else:
+        found = _traced(tensors, stored, [f"{path}.{name}" for path, name in wanted], build)
+    places: ExpertPlaces = {path: {} for path in modules}
+    for (path, name), array in zip(wanted, found, strict=True):
+        array.row(0)  # it may refuse
+        places[path][name] = array
+    if any(len({array.shape[0] for array in each.values()}) != 1 for each in places.values()):
+        raise _refusal("they share parameters")
+    return places
+
+
+def _parameters(module: nn.Module) -> dict[str, mx.array]:
+    flat: Any = tree_flatten(module.parameters())
+    return dict(flat)
+
+
+def _traced(
+    tensors: Mapping[FileTensor, mx.array],
+    stored: Mapping[FileTensor, StoredArray],
+    paths: Sequence[str],
+    build: Callable[[], nn.Module],
+) -> list[StoredArray]:
+    """The parameters with these `paths`."""
+    inputs = [tensor for tensor in stored if tensors[tensor].ndim]  # `sanitize` may look at the value of a scalar
+
+    def parameters(*placeholders: mx.array) -> list[mx.array]:
+        with recorded_tensors(replaced=dict(zip(inputs, placeholders, strict=True))):
+            built = _parameters(build())
+        return [built[path] for path in paths]
+
+    records: list[Any] = []
+    contiguous: Any = mx.contiguous
+    mx.contiguous = _unchanged  # MLX cannot export it
+    try:
+        mx.export_function(records.append, parameters, *(tensors[tensor] for tensor in inputs))
+    except (ValueError, RuntimeError, MeshinferError) as error:
+        raise _refusal("they are computed from their tensors") from error
+    finally:
+        mx.contiguous = contiguous
+    ends = {record["type"]: record for record in records}
+    arrays = {name: stored[tensor] for (name, _, _), tensor in zip(ends["inputs"]["inputs"], inputs, strict=True)}
+    for record in (each for each in records if each["type"] == "primitive"):
+        if any(name not in arrays for name, _, _ in record["inputs"]):
+            raise _refusal("they are computed from their tensors")
+        given = [arrays[name] for name, _, _ in record["inputs"]]
+        shapes = [tuple(shape) for _, shape, _ in record["outputs"]]
+        results = _applied(record["name"], record["arguments"], given, shapes)
+        arrays.update(zip((name for name, _, _ in record["outputs"]), results, strict=True))
+    if any(name not in arrays for name, _, _ in ends["outputs"]["outputs"]):
+        raise _refusal("some of their parameters are not in the files")
+    return [arrays[name] for name, _, _ in ends["outputs"]["outputs"]]
+
+
+def _unchanged(array: mx.array, *_arguments: Any, **_options: Any) -> mx.array:
+    return array
+
+
+def _applied(
+    operation: str, arguments: Sequence[Any], inputs: Sequence[StoredArray], shapes: Sequence[tuple[int, ...]]
+) -> list[StoredArray]:
+    """The results of one of MLX's primitives."""
+    first, shape = inputs[0], shapes[0]
+    if operation in _RESHAPES and shape and shape[0] % len(first.parts) == 0:
+        return [replace(first, shape=shape)]
+    if operation == "Concatenate" and not arguments[0] and len({(one.shape, len(one.parts)) for one in inputs}) == 1:
+        return [StoredArray(shape, tuple(part for each in inputs for part in each.parts))]
+    if operation == "Transpose" and (len(first.parts) == 1 or arguments[0][0] == 0):
+        return [first.changed(shape, lambda part, axes: part.with_axes([axes[at] for at in (*arguments[0], -1)]))]
+    if operation == "Slice":
+        return [_sliced(first, arguments[0], arguments[2], shape)]
+    if operation == "Split":
+        (ends, axis), rank = arguments, len(shape)
+        starts = ([start if at == axis % rank else 0 for at in range(rank)] for start in (0, *ends))
+        return [_sliced(first, start, [1] * rank, own) for start, own in zip(starts, shapes, strict=True)]
+    raise _refusal(f"they are computed from their tensors ({operation})")
+
+
+def _sliced(array: StoredArray, starts: Sequence[int], steps: Sequence[int], shape: tuple[int, ...]) -> StoredArray:
+    def change(part: ByteView, axes: list[list[Run]]) -> ByteView:
+        skipped = 0
+        for at, (start, step, length) in enumerate(zip(starts, steps, shape, strict=True)):
+            if length == array.shape[at] and step > 0:
+                continue
+            if len(axes[at]) != 1 or step < 0 or (at == 0 and len(array.parts) > 1):
+                raise _refusal("their tensors are sliced across a stride")
+            stride = axes[at][0][1]
+            axes[at], skipped = [(length, stride * step)], skipped + start * stride
+        return part.with_axes(axes, skipped)
+
+    return array.changed(shape, change)
+
+
+def _refusal(why: str) -> BadInput:
+    return BadInput(
+        f"MLX cannot read this model's experts from the disk, because {why}",
+        do="load it into memory, or take a conversion of it for MLX or in GGUF format",
+    )

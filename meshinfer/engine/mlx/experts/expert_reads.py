@@ -1,0 +1,168 @@
+"""Reads experts from a model's files: parallel, buffered, positional reads.
+
+Nothing is mapped, because Metal would wire the whole mapping. The files stay open, so a model that is replaced or deleted
+goes on in its loaded version.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.engine.mlx.experts.expert_places import ByteView, StoredArray
+from meshinfer.engine.mlx.loading.headers import checked_weight_files
+from meshinfer.engine.mlx.loading.tensor_uses import has_range
+from meshinfer.models.formats.filenames import STORED_RANGES
+from meshinfer.models.stored_pieces import read_stored_ranges
+from meshinfer.system.files import open_descriptor, read_into_at, serialises_reads, status_of
+
+ReadTarget = tuple[ByteView, NDArray[np.uint8]]
+"""Bytes of a file, and the memory for them."""
+
+_THREADS = 8
+"""Reads at a time. An SSD needs several to reach its rate. Each may hold a copy of one expert's fused tensor."""
+_LARGEST_GAP = 2
+"""Strided bytes are read at once if they span at most this multiple of their size, as interleaved gate and up rows do."""
+
+
+class ExpertFiles:
+    """The open tensor files of the model in `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.read_bytes = 0
+        self._directory = directory
+        self._descriptors: dict[str, int] = {}
+        self._further: list[int] = []
+        self._idle: dict[str, SimpleQueue[int]] = {}
+        """For each file, the descriptors that no thread reads from now. All are the same one, except on Windows."""
+        weakref.finalize(self, _close, self._descriptors, self._further)
+        try:
+            for path in checked_weight_files(directory):
+                self._descriptors[path.name] = open_descriptor(path)
+        except OSError as error:
+            raise self._unreadable("", str(error)) from error
+        self._opened = {name: os.fstat(descriptor) for name, descriptor in self._descriptors.items()}
+        self._is_part = (directory / STORED_RANGES).exists()
+        self._listed: tuple[int, int, int] | None = None
+        """The status of a part's list of stored ranges when it was last checked."""
+        self._spans: list[tuple[str, int, int]] = []
+        self._pool = ThreadPoolExecutor(_THREADS, "experts")
+
+    def keep_for(self, arrays: Iterable[StoredArray]) -> None:
+        """Name what will be read, once the model is built. Raises CorruptModel if it was built from other files."""
+        self._spans = [(part.tensor[0], part.offset, part.end) for array in arrays for part in array.parts]
+        for name in self._descriptors.keys() - {name for name, _, _ in self._spans}:
+            os.close(self._descriptors.pop(name))
+        for name, descriptor in self._descriptors.items():
+            path, self._idle[name] = self._directory / name, SimpleQueue()
+            try:
+                for _ in range(_THREADS):
+                    self._idle[name].put(self._open_again(path) if serialises_reads() else descriptor)
+                is_same = os.path.samestat(path.stat(), self._opened[name])
+            except FileNotFoundError:
+                is_same = False
+            except OSError as error:
+                raise self._unreadable(name, error.strerror or str(error)) from error
+            if not is_same:
+                raise self._unreadable(name, "it was replaced")
+
+    def _open_again(self, path: Path) -> int:
+        """Each thread gets its own handle on Windows, where sharing one halves the rate of reads."""
+        self._further.append(open_descriptor(path))
+        return self._further[-1]
+
+    def start(self, experts: Iterable[Sequence[ReadTarget]]) -> list[Future[int]]:
+        """Begin to fill the targets of these experts. Call `finish` before their memory is used or freed."""
+        return [self._pool.submit(self._read, targets) for expert in experts for targets in _by_read(expert)]
+
+    def finish(self, reads: Sequence[Future[int]]) -> None:
+        """Wait for all `reads`. Raises CorruptModel if one has failed, or if the files have changed."""
+        if not reads:
+            return
+        wait(reads)
+        self.read_bytes += sum(read.result() for read in reads)
+        if self._is_part:
+            self._check_ranges()
+            return
+        for name, descriptor in self._descriptors.items():
+            now, before = os.fstat(descriptor), self._opened[name]
+            if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+                raise self._unreadable(name, "it was changed")
+
+    def _check_ranges(self) -> None:
+        """Holes read as zeros. A part takes a range off its list before it frees it."""
+        try:
+            listed = status_of(self._directory / STORED_RANGES)
+        except OSError:
+            return  # the part was completed or deleted, which leaves open files as they are
+        if listed != self._listed and (stored := read_stored_ranges(self._directory)):
+            for name, begin, end in self._spans:
+                if not has_range(stored.ranges.get(name, []), begin, end):
+                    raise self._unreadable(name, "they were removed from it")
+            self._listed = listed
+
+    def _read(self, targets: Sequence[ReadTarget]) -> int:
+        """One read. It goes straight into a single target that is stored in its own order."""
+        (first, memory), begin = targets[0], min(view.offset for view, _ in targets)
+        is_direct = len(targets) == len(first.runs) == 1
+        buffer = memory if is_direct else np.empty(max(view.end for view, _ in targets) - begin, np.uint8)
+        name = first.tensor[0]
+        descriptor = self._idle[name].get()
+        try:
+            if not read_into_at(descriptor, begin, buffer.data):
+                raise self._unreadable(name, "it is truncated")
+        except OSError as error:
+            raise self._unreadable(name, error.strerror or str(error)) from error
+        finally:
+            self._idle[name].put(descriptor)
+        for view, memory in () if is_direct else targets:
+            *outer, (length, _) = view.runs
+            element: Any = f"u{length}" if length in (1, 2, 4, 8) else f"V{length}"
+            shape, strides = [count for count, _ in outer], [stride for _, stride in outer]
+            memory.view(element).reshape(shape)[...] = np.ndarray(shape, element, buffer, view.offset - begin, strides)
+        return buffer.size
+
+    def _unreadable(self, name: str, why: str) -> CorruptModel:
+        return CorruptModel(
+            f"experts cannot be read from {self._directory / name}: {why}",
+            do="check the disk, and load the model again",
+        )
+
+
+def _by_read(targets: Iterable[ReadTarget]) -> list[list[ReadTarget]]:
+    """Group an expert's targets so that no byte is read twice."""
+    reads: list[list[ReadTarget]] = []
+    for target in sorted(chain.from_iterable(map(_dense, targets)), key=lambda each: (each[0].tensor, each[0].offset)):
+        view = target[0]
+        if reads and any(other.tensor == view.tensor and view.offset < other.end for other, _ in reads[-1]):
+            reads[-1].append(target)
+        else:
+            reads.append([target])
+    return reads
+
+
+def _dense(target: ReadTarget) -> Iterator[ReadTarget]:
+    """Divide a target until its parts have no large gaps, as in a file that is grouped for tensor ranks."""
+    view, memory = target
+    if len(view.runs) == 1 or view.end - view.offset <= _LARGEST_GAP * view.size:
+        yield target
+        return
+    (count, stride), *inner = view.runs
+    for index, own in enumerate(memory.reshape(count, -1)):
+        yield from _dense((replace(view, offset=view.offset + index * stride, runs=tuple(inner)), own))
+
+
+def _close(descriptors: dict[str, int], further: list[int]) -> None:
+    for descriptor in (*descriptors.values(), *further):
+        os.close(descriptor)

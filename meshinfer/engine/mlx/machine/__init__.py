@@ -1,0 +1,1 @@
+"""MLX on this machine: set-up of the process, memory, and the speed probe. Read `platform` first."""

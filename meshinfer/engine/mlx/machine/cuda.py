@@ -1,0 +1,127 @@
+"""Prepares a process for MLX's CUDA build, or for the CPU in spite of it.
+
+The CUDA build always chooses a GPU, and cannot even be imported without NVIDIA's driver. So a process that has to compute on
+the CPU loads the CPU build from the cache instead: `mlx.core` uses a library of that name that is loaded already.
+
+`python -m meshinfer.engine.mlx.machine.cuda` installs both builds on a machine with a suitable GPU, and does nothing on others.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+import filelock
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.mlx.cpu.build import spare_mlx
+from meshinfer.system import nvidia
+from meshinfer.system.files import cache_directory, move, remove_tree, temporary_directory
+from meshinfer.system.installer import free_libraries, install_packages
+
+
+def use_cuda() -> bool:
+    """Whether this process computes on an NVIDIA GPU, which then is the only one that MLX sees. Call it before MLX is imported."""
+    if not nvidia.cuda_build():
+        return False
+    device = os.environ.get(nvidia.DEVICE_VARIABLE) or next((gpu.uuid for gpu in nvidia.choose_gpus().used), nvidia.CPU)
+    if device == nvidia.CPU:
+        return False
+    os.environ.update(nvidia.cuda_variables(), CUDA_VISIBLE_DEVICES=device)
+    # MLX compiles kernels at their first use, for seconds each, and would keep them in the temporary directory. Their names
+    # tell neither its version nor the GPU's architecture.
+    kernels = cache_directory() / "cuda" / f"{metadata.version('mlx')}-{device}"
+    _drop_unfinished(kernels)
+    os.environ.setdefault("MLX_PTX_CACHE_DIR", str(kernels))
+    # MLX raises once a cache has missed twice its capacity in the life of the process: after 512 shapes of attention, 256 of
+    # convolutions, or 800 graphs. Every new length of a prompt or a speculative step is a miss.
+    os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
+    return True
+
+
+def spare_the_gpu() -> None:
+    """Let a job that runs no model use the CPU build if it is there: a CUDA context would take memory that seats were promised."""
+    if nvidia.cuda_build() and spare_mlx().exists():
+        os.environ[nvidia.DEVICE_VARIABLE] = nvidia.CPU
+
+
+def _drop_unfinished(kernels: Path) -> None:
+    """MLX writes a module's code, then the names of its kernels. Without these, it fails at each use of the module."""
+    for code in kernels.rglob("*.ptx"):
+        names = code.with_suffix(".txt")
+        with suppress(OSError):
+            if not (names.exists() and names.stat().st_size):
+                code.unlink()
+
+
+def provide_cpu_build() -> Path:
+    """The library of MLX's CPU build in the cache. The first call downloads it, 10 MB.
+
+    Raises:
+        MeshinferError: it cannot be downloaded or stored.
+    """
+    target = spare_mlx().parent
+    library = target / nvidia.MLX_LIBRARY
+    if library.exists():
+        return library
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with filelock.FileLock(f"{target}.lock"), temporary_directory(parent=target.parent) as scratch:
+            if not library.exists():
+                install_packages("--no-deps", "--target", str(scratch / "new"), f"mlx-cpu=={metadata.version('mlx')}")
+                remove_tree(target, ignore_errors=True)
+                move(scratch / "new", target)
+    except (OSError, MeshinferError) as error:
+        raise MeshinferError(
+            f"no GPU can be used, and MLX's CPU build cannot be installed in {target}: {error}",
+            do="start again when the package index can be reached, or repair NVIDIA's driver",
+        ) from error
+    return library
+
+
+def install_cuda_build() -> bool:
+    """Put MLX's CUDA build in place if a GPU could use it. Returns whether it is in place.
+
+    Raises:
+        MeshinferError: a package cannot be installed.
+    """
+    if not nvidia.cuda_build():
+        package, least_driver = next(iter(nvidia.LEAST_DRIVERS.items()))
+        try:
+            gpus = nvidia.list_gpus()
+        except nvidia.NoDriver:
+            return False
+        if not any(gpu.driver >= least_driver and not 0 < gpu.capability < nvidia.LEAST_CAPABILITY for gpu in gpus):
+            return False
+        sys.stderr.write("Installing MLX for NVIDIA GPUs, 2.7 GB on disk\n")
+        pinned = f"{package}=={metadata.version('mlx')}"
+        free_libraries(nvidia.mlx_library().parent.glob("*.dll"))
+        install_packages(pinned)
+        if not nvidia.cuda_build():  # it was installed before, and mlx-cpu has replaced its library
+            install_packages("--force-reinstall", "--no-deps", pinned)
+    provide_cpu_build()  # now, because the network may be gone when the driver fails
+    return True
+
+
+def main() -> None:
+    """Install what this machine's GPUs need, and name those that stay unused."""
+    parser = argparse.ArgumentParser(prog="python -m meshinfer.engine.mlx.machine.cuda", description=main.__doc__)
+    parser.add_argument("--cpu-build", action="store_true", help="only print the directory of MLX's CPU build")
+    try:
+        if parser.parse_args().cpu_build:
+            provide_cpu_build()
+            sys.stdout.buffer.write(os.fsencode(spare_mlx().parent))
+            return
+        install_cuda_build()
+    except MeshinferError as error:
+        sys.exit(str(error))
+    for unused in nvidia.choose_gpus([nvidia.ALL]).unused:
+        sys.stderr.write(f"{unused.text}; {unused.do}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,206 @@
+"""Prepares a process for MLX. All differences between platforms are handled here.
+
+`prepare_process` must run before anything else imports MLX:
+- Linux with MLX's CUDA build: it chooses the GPU, or loads the CPU build instead (`engine.mlx.machine.cuda`).
+- Linux on a CPU: it loads the CPU kernels before MLX (`engine.mlx.cpu`).
+- CPU: it disables `mx.compile`, which calls g++ at run time and is slower (21 instead of 14 ms per token).
+  It stays on if the GPU path is selected (`uses_gpu_path`).
+- CPU: activations are float32. Without the kernels parameters are converted to float32, too: a 4-bit model with
+  bfloat16 scales runs 7 times slower there, with float16 scales 40 times.
+- CPU and CUDA: linear attention and Mamba use a fused operation (`engine.mlx.steps.recurrent`).
+- Importing mlx-lm would lower the process's limit of open files permanently (to 4096); this is prevented.
+- Windows: MLX can open paths with any letters, and a missing file does not end the process (`system.c_runtime`).
+- Linux: freed arrays go back to the system.
+- mlx-lm imports transformers and huggingface_hub, which no runner needs. Without them a runner starts 1.6 s sooner and takes
+  34 MiB less.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import os
+import sys
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from types import ModuleType
+from typing import Any
+
+from meshinfer.engine.mlx.cpu.library import KernelStatus, use_kernels
+from meshinfer.engine.mlx.machine.cuda import provide_cpu_build, use_cuda
+from meshinfer.system import nvidia
+from meshinfer.system.c_runtime import prepare_c_runtime
+from meshinfer.system.files import fixed_resource_limits, raise_open_files_limit
+from meshinfer.system.host import gpu_api, is_linux
+from meshinfer.system.memory import map_large_blocks
+
+_METAL_VARIABLES = {
+    "AGX_RELAX_CDM_CTXSTORE_TIMEOUT": "1",  # or macOS ends long kernels while the display is on (ml-explore/mlx#3267)
+    "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS": "1000",  # or it unwires the weights while the GPU idles
+}
+"""llama.cpp takes both measures by itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class Platform:
+    """The device on which this process computes."""
+
+    computes_float32: bool
+    """Activations are float32."""
+    accelerator: str
+    """Name to display: `Apple M3 Max`, `NVIDIA …`, or the processor."""
+    device_memory_bytes: int
+    """Memory that one process can get now, as the device reports it. 0 if MLX reports none (CPU)."""
+    blas: str
+    """Sentence to display: which operations run on a CPU, and why."""
+    kernels: KernelStatus = field(default_factory=lambda: KernelStatus(""))
+
+    @property
+    def is_cpu(self) -> bool:
+        return self.computes_float32
+
+    @property
+    def keeps_weights(self) -> bool:
+        """Whether float parameters keep the type in which they are stored, although activations are float32."""
+        return self.computes_float32 and self.kernels.path is not None
+
+    @property
+    def timer(self) -> Callable[[], float]:
+        """The clock for measuring a computation as if nothing else ran on this machine.
+
+        With the CPU kernels this is the processor time of the calling thread, which computes its share of each operation.
+        With one thread, it is steady to 4 % on a machine with three times more work than cores. With several, it grows when
+        the others get no core. The load from other programs is a separate number on the node's card.
+
+        Without the kernels, MLX computes in threads of its own while the calling thread sleeps, so all threads count.
+        On a GPU, on macOS and on Windows this is wall-clock time.
+        """
+        if not (self.is_cpu and is_linux()):
+            return time.perf_counter
+        return time.thread_time if self.kernels.path else _BusyClock()
+
+
+class _BusyClock:
+    """The time in which any thread of this process computes: its processor time, but no more than wall-clock time."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._processor, self._wall = time.process_time(), time.perf_counter()
+
+    def __call__(self) -> float:
+        processor, wall = time.process_time(), time.perf_counter()
+        self._seconds += min(processor - self._processor, wall - self._wall)
+        self._processor, self._wall = processor, wall
+        return self._seconds
+
+
+def prepare_process(*, build: bool = False, only_models: bool = False) -> Platform:
+    """Prepare this process and import MLX. Call this before anything imports `mlx` or `mlx_lm`. Later calls change nothing.
+
+    Args:
+        build: compile the CPU kernels if this processor has none yet. This takes half a minute. A GPU has to pass its trial.
+        only_models: this process uses neither mlx-lm's tokenizers nor its downloads.
+
+    Raises:
+        MeshinferError: no GPU can be used, and MLX's CPU build cannot be installed.
+    """
+    if not _prepared:
+        prepare_c_runtime()
+        if gpu_api() == "metal":
+            for name, value in _METAL_VARIABLES.items():
+                os.environ.setdefault(name, value)
+        _prepared.append(_prepare(_load_libraries(build=build), only_models))
+        if build and not _prepared[0].is_cpu:
+            from meshinfer.engine.mlx.machine.trial import try_device  # noqa: PLC0415 - the libraries must be loaded first
+
+            try_device()
+    return _prepared[0]
+
+
+_prepared: list[Platform] = []
+
+
+def uses_gpu_path() -> bool:
+    """Whether steps are submitted ahead and sampled in the graph: on a GPU, or on a CPU with MESHINFER_GPU_PATH=on.
+
+    On a CPU that is slower, and serves to test the path. Call `prepare_process` first.
+    """
+    import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
+
+    is_selected = os.environ.get("MESHINFER_GPU_PATH", "").lower() in ("on", "1", "true", "yes")
+    return is_selected or mx.default_device().type != mx.DeviceType.cpu
+
+
+def _load_libraries(*, build: bool) -> KernelStatus:
+    if use_cuda():
+        return KernelStatus("MLX's own operations for CUDA")
+    cpu_build = provide_cpu_build() if nvidia.cuda_build() else None
+    kernels = use_kernels(build=build)
+    if cpu_build is not None:
+        ctypes.CDLL(str(cpu_build))  # after the kernels, or MLX's own calls would not reach them
+    return kernels
+
+
+def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
+    import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
+
+    if os.environ.get(nvidia.DEVICE_VARIABLE) == nvidia.CPU:
+        mx.set_default_device(mx.Device(mx.cpu))  # a Mac has one build for both
+    if is_linux():
+        # With 512 KiB, the growing caches of a small model leave 15 MiB of holes in the heap.
+        map_large_blocks(128 * 1024)
+    with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
+        _import_mlx_lm()
+    from meshinfer.engine.mlx.steps.recurrent import fuse_recurrences  # noqa: PLC0415 - it imports mlx-lm
+
+    fuse_recurrences()
+    on_cpu = mx.default_device().type == mx.DeviceType.cpu
+    if not uses_gpu_path():
+        mx.disable_compile()
+    info: dict[str, Any] = dict(mx.device_info())
+    name = str(info.get("device_name") or info.get("architecture") or mx.default_device())
+    return Platform(
+        computes_float32=on_cpu,
+        accelerator=f"CPU ({name})" if on_cpu else name,
+        # Metal reports how much one process may keep resident, CUDA how much of the GPU's memory is free.
+        device_memory_bytes=int(info.get("max_recommended_working_set_size") or info.get("free_memory") or 0),
+        blas=kernels.told,
+        kernels=kernels if on_cpu else KernelStatus(kernels.told),
+    )
+
+
+def _import_mlx_lm() -> None:
+    """Import mlx-lm, with our limit of open files: it would set (2048, 4096), and a hard limit cannot be raised again."""
+    raise_open_files_limit()
+    with fixed_resource_limits():
+        importlib.import_module("mlx_lm.utils")
+
+
+_NOT_FOR_MODELS = ("transformers", "transformers.tokenization_utils_base", "huggingface_hub")
+"""Modules that mlx-lm imports for tokenizers and downloads."""
+
+
+class _StandIn(ModuleType):
+    """A module in which every name is a class without content."""
+
+    def __getattr__(self, name: str) -> type:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return type(name, (), {"register": staticmethod(_ignore)})
+
+
+def _ignore(*_arguments: object, **_options: object) -> None: ...
+
+
+@contextmanager
+def _stand_ins(names: Sequence[str]) -> Generator[None]:
+    """Modules without content in place of those that are not imported yet. An import after this finds the real ones."""
+    added = {name: _StandIn(name) for name in names if name not in sys.modules}
+    sys.modules.update(added)
+    try:
+        yield
+    finally:
+        for name in added:
+            del sys.modules[name]

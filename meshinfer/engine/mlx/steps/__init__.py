@@ -1,0 +1,1 @@
+"""Special ways to run a step: captured on a CPU, ahead on a GPU, in part, with images. Read `captured_steps` first."""

@@ -1,0 +1,248 @@
+"""mlx-lm's batch caches as a model sees them in a captured step (`captured_steps`).
+
+All arrays of a captured step keep their shapes and addresses. So each cache has a stand-in while the graph is built:
+
+| cache | in each run |
+|---|---|
+| keys and values, also of a sliding window | The token is written in place. Its slot, the offsets and the mask are inputs. |
+| recurrent states | The new state replaces the old one in its memory. |
+
+The real caches are advanced after each run, so that a usual step can follow at any time.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx_lm.models.cache import ArraysCache, BatchKVCache, BatchRotatingKVCache, CacheList
+
+from meshinfer.engine.mlx.caches.cache_parts import parts_of
+from meshinfer.engine.mlx.caches.kv_format import read_in_format, stored_in_format
+from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, write_back
+from meshinfer.engine.mlx.loading.structure import KNOWN_CACHES
+from meshinfer.engine.mlx.stage import Cache
+
+
+class CapturedCaches:
+    """The caches of one batch, after a usual decode step.
+
+    Raises:
+        CannotCapture: one of them is of an unknown kind.
+    """
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+        parts = {id(part): part for own in cache for part in parts_of(own)}.values()
+        self._states = [part for part in parts if type(part) is ArraysCache]
+        alike: dict[Any, list[Any]] = {}
+        for part in parts:
+            if type(part) is not ArraysCache:
+                alike.setdefault(_position_of(part), []).append(part)
+        self._cursors = [_Cursor(caches) for caches in alike.values()]
+        self._stand_ins: dict[int, Any] = {}
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the next token needs larger arrays."""
+        return any(cursor.is_full for cursor in self._cursors)
+
+    def count_references(self) -> int:
+        """Python's references to the arrays that a step overwrites. The sum changes when something else takes one."""
+        return sum(map(sys.getrefcount, self._arrays()))
+
+    def _arrays(self) -> Iterator[mx.array]:
+        for cursor in self._cursors:
+            for own in cursor.caches:
+                yield from (own.keys, own.values)
+        for own in self._states:
+            yield from (array for array in _states_of(own) if array is not None)
+
+    def unshare(self) -> None:
+        """Copy arrays whose memory something else holds. Cache by cache, so that at most one is in memory twice."""
+        for cursor in self._cursors:
+            cursor.unshare()
+        for own in self._states:
+            _set_states(own, [None if array is None else _own_copy(array) for array in _states_of(own)])
+
+    def stand_ins(self) -> Cache:
+        """The cache for the model. Call this and `finish` while the graph is built."""
+        made = self._stand_ins
+        made.update({id(own): _KeysStandIn(own, cursor) for cursor in self._cursors for own in cursor.caches})
+        made.update({id(own): _states_stand_in(own) for own in self._states})
+        lists = [own for own in self._cache if isinstance(own, CacheList)]
+        made.update({id(own): CacheList(*(made[id(part)] for part in own.caches)) for own in lists})
+        return [made[id(own)] for own in self._cache]
+
+    def finish(self) -> list[mx.array]:
+        """Have the new states written back. Returns the keys and values, which the graph must compute."""
+        made, self._stand_ins = self._stand_ins, {}
+        for own in self._states:
+            for old, new in zip(_states_of(own), _states_of(made[id(own)]), strict=True):
+                if old is not None and new is not None:
+                    write_back(old, new)
+                elif old is not new:
+                    raise CannotCapture("it adds or removes a state")
+        written = [made[id(own)].written for cursor in self._cursors for own in cursor.caches]
+        if not all(written):
+            raise CannotCapture("it does not write each cache")
+        return [array for pair in written for array in pair]
+
+    def advance(self) -> None:
+        """Count the token that a run has written, and set the inputs of the next run."""
+        for cursor in self._cursors:
+            cursor.advance()
+
+    def rewind(self, tokens: int) -> None:
+        """Drop the latest tokens. Only for caches without a window or a state."""
+        for cursor in self._cursors:
+            cursor.move(-tokens)
+
+
+class _Cursor:
+    """The position of caches of keys and values that advance together.
+
+    A sliding window is a ring once it is full. Its `left_padding` then counts from the oldest token, and falls with each step.
+    """
+
+    def __init__(self, caches: list[Any]) -> None:
+        self.caches = caches
+        first = caches[0]
+        self._is_window = type(first) is BatchRotatingKVCache
+        _, self._capacity, self._window, self._length, self._end, self._has_wrapped = _position_of(first)
+        self._padding = np.array(first.left_padding)
+        self.offset, self.index = mx.array(np.array(first.offset)), mx.array([0, 0])
+        """Inputs of the graph: the position of each row; the last slot that attention reads, and the slot of the token."""
+        self._offset, self._index = np.asarray(self.offset), np.asarray(self.index)
+        self._masks: dict[int | None, tuple[mx.array, Any]] = {}
+        """By window size: an input of the graph, and NumPy's view of it."""
+        self._set_inputs()
+
+    @property
+    def is_full(self) -> bool:
+        return self._capacity > self._window or self._end >= self._capacity != self._window
+
+    @property
+    def _wraps(self) -> bool:
+        return self._has_wrapped or self._end == self._window
+
+    @property
+    def _slot(self) -> int:
+        return 0 if self._end == self._window else self._end
+
+    @property
+    def _last(self) -> int:
+        return min(self._length, self._capacity - 1)
+
+    def unshare(self) -> None:
+        for own in self.caches:
+            own.keys, own.values = mx.contiguous(own.keys), mx.contiguous(own.values)
+            # MLX copies a shared array before it writes into it. The next token overwrites this slot anyway.
+            own.keys[:, :, self._slot] = own.values[:, :, self._slot] = 0
+            mx.eval(own.keys, own.values)
+
+    def mask(self, window_size: int | None) -> mx.array:
+        if window_size not in self._masks:
+            mask = mx.array(np.zeros((len(self._padding), 1, 1, self._capacity), bool))
+            self._masks[window_size] = mask, np.asarray(mask)
+            self._set_inputs()
+        return self._masks[window_size][0]
+
+    def advance(self) -> None:
+        self._has_wrapped = self._wraps
+        self._end = self._slot
+        self._padding -= self._has_wrapped
+        self.move(1)
+
+    def move(self, tokens: int) -> None:
+        self._end, self._length = self._end + tokens, self._length + tokens
+        self._offset += tokens
+        offset, padding = mx.array(self._offset), mx.array(self._padding)
+        # mlx-lm has no method that only advances.
+        for own in self.caches:
+            vars(own).update(offset=offset, _idx=self._end)
+            if self._is_window:  # it subtracts from its padding in place, so each needs its own object
+                vars(own).update(_offset=self._length, rotated=self._has_wrapped, left_padding=copy.copy(padding))
+        self._set_inputs()
+
+    def _set_inputs(self) -> None:
+        self._index[:] = self._last, self._slot
+        for window_size, (_, mask) in self._masks.items():
+            order = np.arange(self._capacity, dtype=np.int32)  # of each slot's token, from the oldest
+            if self._wraps:
+                order = (order - self._slot - 1) % self._capacity
+            oldest = np.maximum(self._padding - self._wraps, self._last + 1 - (window_size or self._capacity))
+            np.greater_equal(order, oldest[:, None, None, None], out=mask)
+
+
+def _position_of(cache: Any) -> tuple[type, int, float, int, int, bool]:
+    """Kind, capacity, window, number of tokens so far, end of the latest token, and whether the window has wrapped."""
+    if type(cache) not in (BatchKVCache, BatchRotatingKVCache) or cache.empty():
+        raise CannotCapture(f"it has an empty or unknown cache, {type(cache).__name__}")
+    fields: dict[str, Any] = vars(cache)
+    window, end = fields.get("max_size", math.inf), fields["_idx"]
+    return cache.__class__, cache.keys.shape[2], window, fields.get("_offset", end), end, fields.get("rotated", False)
+
+
+class _KeysStandIn(KNOWN_CACHES):
+    """Keys and values with their whole capacity. Attention ends at the last token (`CapturedGraph`)."""
+
+    def __init__(self, cache: Any, cursor: _Cursor) -> None:
+        self._cache, self._cursor = cache, cursor
+        self.offset = cursor.offset * 1  # lazy, so that the capture notices a model that decides by its content
+        self.written: tuple[mx.array, mx.array] | None = None
+
+    def make_mask(self, _length: int, return_array: bool = False, window_size: int | None = None) -> mx.array:  # noqa: ARG002
+        if self.written:
+            raise CannotCapture("it makes a mask after it has written the cache")
+        return self._cursor.mask(window_size)
+
+    @stored_in_format
+    def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[mx.array, mx.array]:
+        if self.written:
+            raise CannotCapture("it writes a cache twice")
+        self.written = (
+            mx.slice_update(self._cache.keys, keys, self._cursor.index, axes=(2,)),
+            mx.slice_update(self._cache.values, values, self._cursor.index, axes=(2,)),
+        )
+        self.offset = self.offset + 1
+        return self.written
+
+    @read_in_format
+    def keys_and_values(self) -> tuple[mx.array, mx.array]:
+        if not self.written:
+            raise CannotCapture("it reads a cache before it writes it")
+        return self.written
+
+    def size(self) -> Any:
+        raise CannotCapture("it needs the length of a cache")
+
+
+def _states_of(cache: Any) -> list[mx.array | None]:
+    return [*cache.cache, cache.left_padding, cache.lengths]
+
+
+def _set_states(cache: Any, arrays: list[mx.array | None]) -> None:
+    *cache.cache, cache.left_padding, cache.lengths = arrays
+
+
+def _own_copy(array: mx.array) -> mx.array:
+    if array.dtype == mx.bfloat16:
+        raise CannotCapture("it has a state in bfloat16")
+    return mx.array(np.asarray(array))
+
+
+def _states_stand_in(cache: Any) -> ArraysCache:
+    """Kernels overwrite only a state that is their direct input. Integers are lazy, because a model might decide by them."""
+
+    def given(array: mx.array) -> mx.array:
+        return copy.copy(array) if mx.issubdtype(array.dtype, mx.floating) else array * 1
+
+    stand_in = ArraysCache(len(cache.cache))
+    _set_states(stand_in, [None if array is None else given(array) for array in _states_of(cache)])
+    return stand_in

@@ -1,0 +1,162 @@
+"""Runs decode steps on a CPU without building their graphs.
+
+Building and scheduling the graph takes a third of a small model's step, on one thread. Consecutive decode steps of a batch
+differ only in their inputs and their position, so one is captured with these as arrays, and runs again for the next ones:
+
+    step on a batch:   1st     2nd        3rd …        caches are full, change or are shared
+    how it runs:       usual   captured   run again    as the 1st
+
+A captured step writes into the memory of the caches (`captured_caches`). So it runs again only while nothing else holds one
+of their arrays; a usual step leaves such an array as it is.
+
+Captured and usual steps give bit-identical results. Models with their own attention, such as latent attention, always take
+usual steps. Captured and usual steps run the same all-reduces, so each tensor rank chooses for itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures
+from meshinfer.engine.mlx.stage import Cache, Stage
+from meshinfer.engine.mlx.steps.captured_caches import CapturedCaches
+from meshinfer.engine.mlx.steps.step_images import StepImages
+
+log = logging.getLogger(__name__)
+
+_KNOWN_PACKAGES = "mlx_lm.models", "meshinfer.engine.mlx.gguf"
+
+
+class CapturedSteps:
+    """The captured decode steps of a stage, by the number of their batch.
+
+    Without `has_results`, steps compute only KV caches and all-reduces, as further ranks of a tensor group do, and return ().
+    """
+
+    def __init__(self, stage: Stage, *, has_results: bool = True) -> None:
+        self._stage, self._has_results = stage, has_results
+        self._steps: dict[int, _CapturedStep | None] = {}
+        """None: the latest step of this batch was a usual one."""
+        # A repository's own code may take the capacity of a cache for its length. Of mlx-lm's models, only afm7 does.
+        package, _, name = type(stage.model).__module__.rpartition(".")
+        self._is_enabled = has_captures() and package in _KNOWN_PACKAGES and name != "afm7"
+        self._refused: set[int] = set()
+        """Numbers of rows whose steps cannot be captured. A model may use other operations for larger batches."""
+
+    def can_capture(self, rows: int) -> bool:
+        """False once it is known that steps of this many rows always run as usual."""
+        return self._is_enabled and rows not in self._refused
+
+    def disable(self) -> None:
+        self._is_enabled = False
+        self.clear()
+
+    def run(
+        self, batch: int, tokens: mx.array, carried: Sequence[mx.array], cache: Cache, images: StepImages | None = None
+    ) -> Any:
+        """Run a decode step, one token for each row. `images` must be the same in all steps of a batch.
+
+        Returns:
+            The evaluated carried arrays, or logits [rows, vocabulary] on the last stage. None: the caller must run the step.
+        """
+        rows = tokens.shape[0]
+        if not self.can_capture(rows):
+            return None
+        step = self._steps.get(batch)
+        if batch not in self._steps or (step and not step.can_run):
+            self._steps[batch] = None
+            return None
+        if step:
+            step.run(tokens, carried)
+        else:
+            try:
+                caches = CapturedCaches(cache)
+                if caches.is_full:
+                    return None
+                step = _CapturedStep(self._stage, tokens, carried, caches, images, self._has_results)
+                self._steps[batch] = step
+            except CannotCapture as reason:
+                log.debug("decode steps of %d rows are not captured: %s", rows, reason)
+                self._refused.add(rows)
+                return None
+        return step.results()
+
+    def rewind(self, batch: int, tokens: int) -> bool:
+        """Drop the latest tokens of a batch without windows or states. False if it has no captured step, which would do that."""
+        if step := self._steps.get(batch):
+            step.caches.rewind(tokens)
+        return step is not None
+
+    def drop(self, batch: int) -> None:
+        """Call this before another kind of step runs on a batch."""
+        self._steps.pop(batch, None)
+
+    def clear(self) -> None:
+        """Call this before caches are changed, copied or freed."""
+        self._steps.clear()
+
+
+class _CapturedStep:
+    """Runs a decode step and captures it."""
+
+    def __init__(
+        self,
+        stage: Stage,
+        tokens: mx.array,
+        carried: Sequence[mx.array],
+        caches: CapturedCaches,
+        images: StepImages | None,
+        has_results: bool,
+    ) -> None:
+        self._has_logits = stage.is_last and has_results
+        self.caches = caches
+        caches.unshare()
+        given = [mx.array(_numbers(array)) for array in (tokens, *carried)]
+        self._inputs = [np.asarray(array) for array in given]
+        results: list[mx.array] = []
+
+        def build() -> list[mx.array]:
+            # Lazy copies, so that the capture notices a model that decides by their content.
+            ids, *activations = (array * 1 for array in given)
+            outputs: Any = stage(ids, activations, caches.stand_ins(), images=images)
+            if has_results:
+                results.extend([outputs[:, -1, :]] if stage.is_last else outputs)
+            if any(result.dtype == mx.bfloat16 for result in results):
+                raise CannotCapture("it computes in bfloat16")
+            return [*results, *caches.finish()]
+
+        try:
+            self._graph = CapturedGraph(build)
+        except AttributeError as error:
+            raise CannotCapture(f"it needs more of a cache: {error}") from error
+        self._results = [np.asarray(array) for array in results]
+        self._holders = self._count_holders()
+        caches.advance()
+
+    @property
+    def can_run(self) -> bool:
+        return not self.caches.is_full and self._count_holders() == self._holders
+
+    def _count_holders(self) -> tuple[int, int]:
+        return self._graph.count_holders(), self.caches.count_references()
+
+    def run(self, tokens: mx.array, carried: Sequence[mx.array]) -> None:
+        for memory, array in zip(self._inputs, (tokens, *carried), strict=True):
+            memory[...] = _numbers(array)
+        self._graph.run()
+        self.caches.advance()
+
+    def results(self) -> Any:
+        """Copies, because a channel may still be sending them during the next step."""
+        copies = tuple(mx.array(result) for result in self._results)
+        return copies[0] if self._has_logits else copies
+
+
+def _numbers(array: mx.array) -> Any:
+    """The array for NumPy. The previous stage may send any float type."""
+    return np.asarray(array.astype(mx.float32) if array.dtype in (mx.bfloat16, mx.float16) else array)

@@ -1,0 +1,56 @@
+"""Prefills one sequence on some of a stage's layers (`engine.interface.LayerPrefill`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import mlx.core as mx
+
+from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.caches.blocks import KvBlock
+from meshinfer.engine.mlx.caches.cache_entry import as_entry
+from meshinfer.engine.mlx.caches.kv_export import export_payloads, import_chain, layout_of, lazily_filled
+from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
+from meshinfer.engine.mlx.experts.expert_cache import without_reads
+from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
+from meshinfer.wire.frames import Tensor
+
+if TYPE_CHECKING:
+    from meshinfer.engine.mlx.stepping import Stepper
+
+
+class MlxLayerPrefill:
+    """A sequence on the `layers` of `stepper`."""
+
+    def __init__(self, stepper: Stepper, layers: range) -> None:
+        self._stepper, self._part = stepper, stepper.stage.part(layers.start, layers.stop)
+        self._entry = as_entry(self._part.make_cache())
+
+    def restore(self, blocks: Iterable[KvBlock]) -> None:
+        with self._part.applied(), without_reads(self._stepper.experts):
+            layout = layout_of(lazily_filled(self._part))
+        with reporting_out_of_memory():
+            import_chain(self._part, self._entry, blocks, layout)
+
+    def prefill(self, token_ids: Sequence[int], activations: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        stepper, part, cache = self._stepper, self._part, self._entry.full()
+        with reporting_out_of_memory(), part.applied():
+            try:
+                outputs: Any = part(stepper.token_array([token_ids]), stepper.from_tensors(activations), cache)
+            except BadInput as error:
+                raise ProtocolError(str(error)) from error
+            outputs = () if part.is_last else outputs  # lazy logits save the LM head
+            if isinstance(stepper.mtp, MlxMtpHead):
+                stepper.mtp.skip_call()
+            mx.eval(outputs, part.state_arrays(cache))
+        self._entry.length += len(token_ids)
+        mx.clear_cache()
+        return stepper.to_tensors(outputs)
+
+    def export_block(self, end: int, *, with_state: bool) -> list[bytes] | None:
+        with reporting_out_of_memory():
+            return export_payloads(self._part, self._entry, 0, self._entry.length, end, with_state=with_state)
+
+    def close(self) -> None:
+        self._entry = as_entry([])

@@ -1,0 +1,96 @@
+"""Builds the graph of the next decode step while other stages compute the current one.
+
+This is for models whose steps cannot be captured (`captured_steps`).
+
+Python takes a quarter of a small stage's decode step to build its graph, and a stage waits most of the time for the
+others. The next step is nearly always the same with one more token, so its graph is built from inputs whose content
+comes later:
+
+    given:  memory that `run` fills with the step's token ids and activations
+    read:   a copy of it, computed with the graph; what the model reads
+
+A model that looks at its input while the graph is built would decide by the wrong content. Then `read` holds that content
+when the step comes, and the graph is discarded. If another step comes, the caches are restored.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+
+from meshinfer.engine.mlx.distributed.buffers import byte_count, from_bytes, to_bytes
+from meshinfer.engine.mlx.loading.structure import KNOWN_CACHES
+from meshinfer.engine.mlx.stage import Cache, Stage
+from meshinfer.engine.mlx.steps.step_images import StepImages
+from meshinfer.wire.frames import TensorSpec
+
+
+class NextStep:
+    """A decode step of `rows` sequences on `cache` without its input.
+
+    Until `fill` or `undo` is called, nothing else may use the caches.
+    """
+
+    def __init__(self, stage: Stage, cache: Cache, rows: int, images: StepImages | None = None) -> None:
+        self._saved = _contents(cache)
+        specs = (TensorSpec("int32", (rows, 1)), *stage.carried_shapes(rows, 1))
+        self._given = [from_bytes(spec, bytes(byte_count(spec))) for spec in specs]
+        mx.eval(self._given)
+        # A product is a copy with the same bits; most other operations would share the memory.
+        self._read = [array * 1 for array in self._given]
+        outputs: Any = stage(self._read[0], self._read[1:], cache, images=images)
+        self.outputs = outputs[:, -1, :] if stage.is_last else outputs
+        """Lazy: the carried arrays, or logits [rows, vocabulary] on the last stage."""
+        self.state = stage.state_arrays(cache)
+        """The arrays of the caches after the step, to be evaluated with the outputs."""
+
+    def fill(self, tokens: mx.array, carried: Sequence[mx.array]) -> bool:
+        """Set the input. False if the graph cannot be used: call `undo`."""
+        inputs = (tokens, *carried)
+        if [array.shape for array in inputs] != [array.shape for array in self._given]:
+            return False
+        contents = [
+            to_bytes(array if array.dtype == given.dtype else array.astype(given.dtype)).tobytes()
+            for array, given in zip(inputs, self._given, strict=True)
+        ]
+        for given, content in zip(self._given, contents, strict=True):
+            _memory(given)[:] = content
+        mx.eval(self._read)
+        if any(bytes(_memory(read)) != content for read, content in zip(self._read, contents, strict=True)):
+            return False
+        self._saved.clear()  # while another object has the arrays, MLX copies them instead of writing into them
+        return True
+
+    def undo(self) -> None:
+        """Restore the caches."""
+        for entry, attributes in self._saved:
+            vars(entry).clear()
+            vars(entry).update(attributes)
+
+
+def _memory(array: mx.array) -> memoryview:
+    return memoryview(array).cast("B")  # pyright: ignore[reportArgumentType] - it has the buffer protocol
+
+
+def _contents(caches: Sequence[Any]) -> list[tuple[Any, dict[str, Any]]]:
+    """Each distinct cache, also within others, with its attributes. Their arrays are not copied."""
+    found: dict[int, tuple[Any, dict[str, Any]]] = {}
+    _save(list(caches), found)
+    return list(found.values())
+
+
+def _save(value: Any, found: dict[int, tuple[Any, dict[str, Any]]]) -> Any:
+    if isinstance(value, KNOWN_CACHES):
+        if id(value) not in found:
+            found[id(value)] = value, {}
+            found[id(value)][1].update({name: _save(content, found) for name, content in vars(value).items()})
+        return value
+    if isinstance(value, mx.array):
+        return copy.copy(value)  # caches assign to parts of their arrays, which changes only the object they hold
+    if isinstance(value, list | tuple):
+        parts: Any = value
+        return type(parts)(_save(part, found) for part in parts)
+    return value
