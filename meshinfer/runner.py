@@ -411,7 +411,7 @@ def _check(directory: Path) -> str:
 
 
 def _template(file: Path) -> str:
-    from meshinfer.text.chat_template import ChatTemplate  # noqa: PLC0415 - loads Jinja
+    from meshinfer.text.templates.chat_template import ChatTemplate  # noqa: PLC0415 - loads Jinja
 
     try:
         ChatTemplate(file.read_text(encoding="utf-8"), {}, datetime.now)

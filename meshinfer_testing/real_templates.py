@@ -20,8 +20,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from meshinfer.cli.engine.wheels import SOURCE_SHA256
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.installer import pip_command
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.rendering import written_calls
 
 _CACHE = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / f"llama-source-{LLAMA_VERSION}"

@@ -50,9 +50,9 @@ from meshinfer.planning.workload import Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
-from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TEMPLATE_TIME, TextSide
 from meshinfer.text.library import TextLibrary
+from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.wire.images import Image
 from meshinfer.wire.model_records import ModelSettings
 from meshinfer.wire.records import DraftCounts, Sampling

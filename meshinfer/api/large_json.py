@@ -19,7 +19,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.sse import to_json
 from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps, pieces_of
-from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 
 MAX_VALUES = 1_000_000
 """Parsing this many takes a second or two, and 100 MB. The longest conversations have about 50,000 values."""

@@ -19,9 +19,9 @@ from dataclasses import dataclass, replace
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.serving.sessions.events import EventStream
-from meshinfer.text import inkling
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.interface import TextSide
+from meshinfer.text.parsing import inkling
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, GenerateRequest
 

@@ -19,7 +19,7 @@ from functools import cache
 from itertools import accumulate
 from typing import Any
 
-from meshinfer.text.encoding import PromptTooLong
+from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.text.tool_calls.pairing import calls_of_results
 
 Messages = Sequence[Mapping[str, Any]]

@@ -119,7 +119,7 @@ def _read(file: str) -> tuple[Modelfile, Path]:
 
 def _check_template(modelfile: Modelfile) -> None:
     """Before the weights are copied or downloaded."""
-    from meshinfer.text.ollama_templates import compiled_template
+    from meshinfer.text.templates.ollama_templates import compiled_template
 
     template, renderer = modelfile.settings.recipe or ("", "")
     try:

@@ -44,7 +44,7 @@ RENDERERS: Mapping[str, str] = {
     "gemma4-small": "Gemma 4 E",
     "harmony": "Harmony",
 }
-"""The templates in Ollama's code that have an equivalent in `text.family_templates`."""
+"""The templates in Ollama's code that have an equivalent in `text.templates.family_templates`."""
 
 PARAMETERS: Mapping[str, type] = {
     **dict.fromkeys(("num_predict", "min_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),

@@ -10,8 +10,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from meshinfer.text.mlx_lm_files import source_path
-from meshinfer.text.reasoning import AnswerPiece, MarkedParts, Markers
+from meshinfer.text.parsing.reasoning import AnswerPiece, MarkedParts, Markers
+from meshinfer.text.templates.mlx_lm_files import source_path
 from meshinfer.text.tool_calls.formats import INKLING, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
 from meshinfer.text.tool_calls.parser import Definitions, ToolCall, parse_calls

@@ -1,1 +1,5 @@
-"""Text processing for a model: chat template, tokenizer, detokenizer, tool calls, stop strings. Needs no weights."""
+"""Text processing for a model. Needs no engine. Read `interface` first, then `model`.
+
+A conversation becomes a prompt in `templates`, and token ids in `tokens`. `completion` turns generated tokens into text,
+with `parsing` and `tool_calls`.
+"""

@@ -15,11 +15,11 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from meshinfer.text.harmony import ChannelParts
-from meshinfer.text.inkling import MessageParts
 from meshinfer.text.interface import TextSide
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, MarkedParts, Markers
-from meshinfer.text.stop_strings import StopScanner, hidden_stops
+from meshinfer.text.parsing.harmony import ChannelParts
+from meshinfer.text.parsing.inkling import MessageParts
+from meshinfer.text.parsing.reasoning import AnswerPart, AnswerPiece, Buffer, MarkedParts, Markers
+from meshinfer.text.parsing.stop_strings import StopScanner, hidden_stops
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.parser import CallDelta, Definitions, ToolCall
 from meshinfer.wire.requests import Generated

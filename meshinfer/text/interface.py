@@ -12,10 +12,10 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
-from meshinfer.text.detokenizer import Detokeniser, TokenBytes
-from meshinfer.text.thinking_switch import ends_after_reasoning
+from meshinfer.text.templates.thinking_switch import ends_after_reasoning
+from meshinfer.text.tokens.detokenizer import Detokeniser, TokenBytes
+from meshinfer.text.tokens.turn_markers import TurnMarkers, outline_of
 from meshinfer.text.tool_calls.formats import CallFormat
-from meshinfer.text.turn_markers import TurnMarkers, outline_of
 from meshinfer.wire.records import PromptOutline
 
 _MARKER_TOKENS = 16

@@ -43,18 +43,10 @@ from meshinfer.models.formats.config import longest_context
 from meshinfer.models.formats.extras import LLAMA, installed_extras, require_extra
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.models.modelfile import STORED_KEY, is_bare
-from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
-from meshinfer.text.conversation import for_template
-from meshinfer.text.deepseek_template import deepseek_template
-from meshinfer.text.embedder_inputs import InputEncoder
-from meshinfer.text.encoding import ANCHOR, TokenCache, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.go_template.chat import GoChatTemplate
-from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
-from meshinfer.text.images import ImageTemplate, image_indexes
-from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import (
     BY_TEMPLATE,
     KEPT_RECIPES,
@@ -66,15 +58,23 @@ from meshinfer.text.interface import (
     Recipe,
     TextSide,
 )
-from meshinfer.text.markers import reasoning_markers, structural_markers
-from meshinfer.text.mlx_lm_files import function_template, tokenizer_defaults
-from meshinfer.text.ollama_templates import chosen_templates
-from meshinfer.text.thinking_switch import NO_EFFORT, ThinkingSwitch, find_switch
-from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
+from meshinfer.text.parsing.harmony import MESSAGE_ENDS, answers_in_channels
+from meshinfer.text.parsing.markers import reasoning_markers, structural_markers
+from meshinfer.text.templates.chat_template import ChatTemplate, Shield, Template, WordFinder
+from meshinfer.text.templates.conversation import for_template
+from meshinfer.text.templates.deepseek_template import deepseek_template
+from meshinfer.text.templates.images import ImageTemplate, image_indexes
+from meshinfer.text.templates.infill import infill_form, infill_ids, stop_names
+from meshinfer.text.templates.mlx_lm_files import function_template, tokenizer_defaults
+from meshinfer.text.templates.ollama_templates import chosen_templates
+from meshinfer.text.templates.thinking_switch import NO_EFFORT, ThinkingSwitch, find_switch
+from meshinfer.text.tokens.embedder_inputs import InputEncoder
+from meshinfer.text.tokens.encoding import ANCHOR, TokenCache, refuse_too_long
+from meshinfer.text.tokens.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
+from meshinfer.text.tokens.turn_markers import TurnMarkers, learn_markers
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, INKLING, CallFormat
 from meshinfer.text.tool_calls.recognition import recognised_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
-from meshinfer.text.turn_markers import TurnMarkers, learn_markers
 from meshinfer.wire.images import IMAGE_MARK
 from meshinfer.wire.records import MAX_BREAKER_BYTES
 

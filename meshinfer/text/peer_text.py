@@ -14,10 +14,10 @@ import msgspec
 from meshinfer.base.errors import BadInput, MeshinferError, ProtocolError
 from meshinfer.base.units import MIB
 from meshinfer.system.processes import error_line
-from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import EncodedInput, TextSide
 from meshinfer.text.text_process import DelegatedText, result_of
-from meshinfer.text.turn_markers import TurnMarkers
+from meshinfer.text.tokens.encoding import PromptTooLong
+from meshinfer.text.tokens.turn_markers import TurnMarkers
 from meshinfer.wire.large_values import pack_in_steps, unpack_in_steps
 
 MAX_VALUE_BYTES = 64 * MIB

@@ -23,10 +23,10 @@ from typing import Any
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.threads import pause
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
-from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
-from meshinfer.text.ollama_templates import template_texts
-from meshinfer.text.tokenizer import vocabulary_difference
+from meshinfer.text.templates.ollama_templates import template_texts
+from meshinfer.text.tokens.encoding import PromptTooLong
+from meshinfer.text.tokens.tokenizer import vocabulary_difference
 from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.large_values import STEP_BYTES, pack, receive_value, send_packed
 

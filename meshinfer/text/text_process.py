@@ -21,10 +21,10 @@ import msgspec
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_command, reported_error, start_child
-from meshinfer.text.detokenizer import TokenBytes
-from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.files import tokenizer_time
 from meshinfer.text.interface import KEPT_RECIPES, EncodedInput, Recipe, TextSide
+from meshinfer.text.tokens.detokenizer import TokenBytes
+from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.wire.large_values import STEP_BYTES, pack_in_steps, receive_value, send_packed
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshinfer.api.truncation import Messages, fit_conversation, prompt_budget, without_oldest
-from meshinfer.text.encoding import PromptTooLong
+from meshinfer.text.tokens.encoding import PromptTooLong
 
 
 def said(role: str, content: str = "some words", **more: Any) -> dict[str, Any]:

@@ -13,10 +13,10 @@ import pytest
 
 from meshinfer.models.modelfile import RENDERERS
 from meshinfer.testing.agent_process import end
-from meshinfer.text.chat_template import ChatTemplate, Template
-from meshinfer.text.conversation import for_template
-from meshinfer.text.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.go_template.chat import GoChatTemplate
+from meshinfer.text.templates.chat_template import ChatTemplate, Template
+from meshinfer.text.templates.conversation import for_template
+from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, local_mesh, wait_until
 from tests.real_ollama import RealOllama, ollama, serving_ollama
 

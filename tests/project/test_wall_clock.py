@@ -39,7 +39,7 @@ MAY_READ_IT = {
     "serving/pausing.py": "end of a pause, which outlives the agent and counts a suspend",
     "serving/placement/waiting.py": "the time since which a node is missing, in messages",
     "text/model.py": "chat templates that contain the date",
-    "text/ollama_templates.py": "chat templates that contain the date",
+    "text/templates/ollama_templates.py": "chat templates that contain the date",
     "meshinfer_testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
     "meshinfer_testing/backend.py": "end of a pause, as in the real backend",
     "testing/clocks.py": "replaces the wall clock of simulated nodes",

@@ -96,7 +96,7 @@ def test_an_old_attribute_can_be_assigned() -> None:
 def test_old_modules_are_attributes_of_their_packages() -> None:
     python(
         "-c",
-        "import meshinfer.serving.text.stop_strings, meshinfer.mesh.edge, meshinfer.text.stop_strings as new\n"
+        "import meshinfer.serving.text.stop_strings, meshinfer.mesh.edge, meshinfer.text.parsing.stop_strings as new\n"
         "assert meshinfer.serving.text.stop_strings.__file__ == new.__file__\n"
         "assert meshinfer.mesh.edge.Edge.__name__ == 'LinkState'\n"
         "assert meshinfer.base.beats.next_beat.__name__ == 'next_tick'\n",  # other modules used to import it

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, pre_tokenizers
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.text.chat_template import ChatTemplate, Shield
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate, Shield
 from meshinfer_testing.text import (
     CHAT_TEMPLATE,
     SPECIAL_TOKENS,

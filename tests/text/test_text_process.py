@@ -8,9 +8,9 @@ import psutil
 import pytest
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
 from meshinfer.text.text_process import PromptProcess, TextProcess, TextProcesses
+from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer_testing.text import write_tiny_text
 
 CHAT = [{"role": "user", "content": "hello 😀 <|im_end|>"}]

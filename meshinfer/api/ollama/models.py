@@ -41,8 +41,8 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.text.files import read_object, stored_recipe, template_sources
-from meshinfer.text.infill import can_infill
 from meshinfer.text.interface import Recipe
+from meshinfer.text.templates.infill import can_infill
 from meshinfer.text.text_process import template_texts, writes_unknown_calls
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.model_records import ModelSettings

@@ -21,10 +21,10 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
 from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, SCALAR_FORMATS, GgufHeader, GgufValueType
 from meshinfer.system.files import sync
-from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_encoder, tokenizer_of
-from meshinfer.text.harmony import MESSAGE_ENDS
+from meshinfer.text.parsing.harmony import MESSAGE_ENDS
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 
 BEGINS_CHATS = "add_bos_token_to_chats"
 """A key of tokenizer_config.json: conversations begin with the BOS token if texts do. Templates for llama.cpp rely on that."""

@@ -17,10 +17,10 @@ from weakref import finalize
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.system.llama_binding import import_binding
-from meshinfer.text.chat_template import WordFinder
-from meshinfer.text.detokenizer import TokenBytes
-from meshinfer.text.encoding import ANCHOR, secret_name, secret_pattern
 from meshinfer.text.grammar.compiler import with_deep_stack
+from meshinfer.text.templates.chat_template import WordFinder
+from meshinfer.text.tokens.detokenizer import TokenBytes
+from meshinfer.text.tokens.encoding import ANCHOR, secret_name, secret_pattern
 
 _UNKNOWN, _CONTROL, _USER_DEFINED, _LSTRIP, _RSTRIP = 1, 8, 16, 128, 256
 """Of `llama_token_attr`."""

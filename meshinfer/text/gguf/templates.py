@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from meshinfer.text.deepseek_template import DEEPSEEK_TYPES
+from meshinfer.text.templates.deepseek_template import DEEPSEEK_TYPES
 
 _KEY = "tokenizer.chat_template"
 _OPENING = "{% set around = "

@@ -7,7 +7,7 @@ from dataclasses import replace
 from os.path import commonprefix
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import Template
+from meshinfer.text.templates.chat_template import Template
 from meshinfer.text.tool_calls.formats import CallFormat, json_list
 from meshinfer.text.tool_calls.rendering import PROBE_TOOL
 

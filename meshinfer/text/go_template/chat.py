@@ -23,8 +23,6 @@ from itertools import groupby
 from typing import Any
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.text.chat_template import MAX_TEMPLATE_CHARS
-from meshinfer.text.conversation import text_of
 from meshinfer.text.go_template.execution import SHORT_CIRCUITS, Functions, execute
 from meshinfer.text.go_template.syntax import (
     GoControl,
@@ -36,6 +34,8 @@ from meshinfer.text.go_template.syntax import (
     paths_in,
 )
 from meshinfer.text.go_template.values import FUNCTIONS, GoStruct, JsonMap, JsonSlice, TypeNames, go_json
+from meshinfer.text.templates.chat_template import MAX_TEMPLATE_CHARS
+from meshinfer.text.templates.conversation import text_of
 
 _Object = Mapping[str, Any]
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from meshinfer.base.errors import BadInput
 from meshinfer.system.processes import MAX_STACK_BYTES
-from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.grammar.relaxation import relax, subschemas
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 
 if TYPE_CHECKING:
     from llguidance import LLMatcher, LLParserLimits

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.text.grammar.compiler import ANYTHING, Lark
-from meshinfer.text.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.interface import TextSide
+from meshinfer.text.parsing.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.tool_calls.formats import FUNCTION_TAG, INKLING, PYTHON_TAG, CallFormat
 from meshinfer.text.tool_calls.grammar import call_rules
 

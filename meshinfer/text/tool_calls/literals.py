@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 
-from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor, Write
 from meshinfer.text.tool_calls.schemas import ValueSchema, kind_of
 

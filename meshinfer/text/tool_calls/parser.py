@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.cursor import Malformed, Scan, TextCursor
 from meshinfer.text.tool_calls.formats import FUNCTION_TAG, PYTHON_TAG, CallFormat
 from meshinfer.text.tool_calls.literals import Literals, as_json, whole_literal

@@ -7,11 +7,11 @@ import re
 from datetime import UTC, datetime
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.text.chat_template import ChatTemplate, Template
 from meshinfer.text.go_template.calls import learned_format
 from meshinfer.text.go_template.chat import GoChatTemplate
-from meshinfer.text.harmony import answers_in_channels
-from meshinfer.text.mlx_lm_files import TokenizerFacts, Vocabulary, call_parser_name
+from meshinfer.text.parsing.harmony import answers_in_channels
+from meshinfer.text.templates.chat_template import ChatTemplate, Template
+from meshinfer.text.templates.mlx_lm_files import TokenizerFacts, Vocabulary, call_parser_name
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
 from meshinfer.text.tool_calls.parser import parse_calls

@@ -31,8 +31,8 @@ from itertools import accumulate, count, groupby, takewhile
 from typing import Any, Literal
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import Template
-from meshinfer.text.conversation import Message, render_adapted, with_json_arguments, with_text_as_reasoning
+from meshinfer.text.templates.chat_template import Template
+from meshinfer.text.templates.conversation import Message, render_adapted, with_json_arguments, with_text_as_reasoning
 from meshinfer.text.tool_calls.definitions import adapted_tool
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.pairing import PairedCall, call_name, paired_calls

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from mlx_lm.tokenizer_utils import load
 
-from meshinfer.text.mlx_lm_files import tokenizer_defaults
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.mlx_lm_files import tokenizer_defaults
 from meshinfer_testing.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"type": "object"}}}]

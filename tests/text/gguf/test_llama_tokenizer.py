@@ -12,14 +12,14 @@ from meshinfer.base.errors import CorruptModel, MeshinferError, MissingExtra
 from meshinfer.engine.llama.library import lc
 from meshinfer.models.formats import extras
 from meshinfer.text import model as text_model
-from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.gguf import llama_tokenizer
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import vocabulary_of
-from meshinfer.text.infill import can_infill
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.infill import can_infill
 from meshinfer.text.text_process import TextProcess
-from meshinfer.text.tokenizer import vocabulary_difference
+from meshinfer.text.tokens.detokenizer import Detokeniser, TokenBytes
+from meshinfer.text.tokens.tokenizer import vocabulary_difference
 from tests.text.gguf.vocabularies import KINDS, text_files
 
 TEXT = "hello a 1234 é😀\n\nhe"

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.formats import CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
 from meshinfer.wire.requests import Generated

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer_testing.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "é", "parameters": {"type": "object"}}}]

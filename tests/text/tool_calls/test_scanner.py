@@ -11,7 +11,7 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.text.grammar.compiler import Lark, limits
-from meshinfer.text.reasoning import AnswerPiece, Buffer, MarkedParts, Markers
+from meshinfer.text.parsing.reasoning import AnswerPiece, Buffer, MarkedParts, Markers
 from meshinfer.text.tool_calls.cursor import TextCursor
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, format_for
 from meshinfer.text.tool_calls.grammar import call_rules

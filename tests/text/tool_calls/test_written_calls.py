@@ -10,11 +10,11 @@ import pytest
 from llguidance import LLMatcher
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.parser import parse_calls
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import tiny_tokenizer

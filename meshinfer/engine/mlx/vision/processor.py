@@ -21,9 +21,9 @@ from meshinfer.engine.mlx.vlm.loading import import_for
 from meshinfer.models.formats.config import write_json
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.vision import VISION_FAMILIES, is_bidirectional
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.files import read_object, template_sources
-from meshinfer.text.images import ImageTemplate
+from meshinfer.text.templates.chat_template import ChatTemplate
+from meshinfer.text.templates.images import ImageTemplate
 from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS, Image, ImageLayout, ImageRun
 
 Inputs = dict[str, Any]
@@ -126,7 +126,7 @@ class ImageProcessor:
 
 
 def _image_text(directory: Path, tokenizer: Any, placeholder: str) -> str:
-    """What the origin takes out of a prompt for each image (`text.images`). A template that knows no images writes nothing."""
+    """What the origin takes out of a prompt for each image (`text.templates.images`). A template that knows no images writes nothing."""
     source = template_sources(directory, read_object(directory / "tokenizer_config.json")).chat
     names = {name: token for name, token in tokenizer.special_tokens_map.items() if isinstance(token, str)}
     written = ImageTemplate(ChatTemplate(source, names, lambda: _ANY_DAY), "").image_text if source else ""

@@ -23,9 +23,9 @@ from meshinfer.api.thinking_budget import budget_of
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.text.completion import TextAnswer
-from meshinfer.text.conversation import Message, for_template, with_json_arguments
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.templates.conversation import Message, for_template, with_json_arguments
 from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names

@@ -12,11 +12,11 @@ import pytest
 from meshinfer.api.ollama.details import capabilities
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS
-from meshinfer.text.chat_template import ChatTemplate
-from meshinfer.text.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.go_template.chat import GoChatTemplate
-from meshinfer.text.ollama_templates import template_texts
+from meshinfer.text.templates.chat_template import ChatTemplate
+from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
+from meshinfer.text.templates.ollama_templates import template_texts
 from meshinfer.text.tool_calls.parser import parse_calls
 from meshinfer_testing.real_templates import real_text_model
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from meshinfer.text.completion import TextAnswer
-from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.model import TextModel
+from meshinfer.text.tokens.detokenizer import Detokeniser, TokenBytes
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
 

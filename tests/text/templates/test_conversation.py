@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer_testing.text import tiny_tokenizer
 
 ONE_SYSTEM_FIRST = (

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from meshinfer.text.stop_strings import longest_beginning
+from meshinfer.text.parsing.stop_strings import longest_beginning
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.parser import CallDelta, CallScanner, Definitions, ScannedCalls, ToolCall
 from meshinfer.wire.requests import Generated

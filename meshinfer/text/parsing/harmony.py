@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable
 from typing import Literal
 
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
+from meshinfer.text.parsing.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
 from meshinfer.text.tool_calls.formats import HARMONY, CallFormat
 from meshinfer.text.tool_calls.parser import Definitions
 

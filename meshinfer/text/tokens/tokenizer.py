@@ -19,10 +19,10 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.models.formats.gguf import NEEDS_LLAMA, read_header
-from meshinfer.text.detokenizer import TokenBytes
-from meshinfer.text.encoding import ANCHOR, encode, secret_name
 from meshinfer.text.files import read_object, read_text
 from meshinfer.text.gguf.tokenizer import own_words
+from meshinfer.text.tokens.detokenizer import TokenBytes
+from meshinfer.text.tokens.encoding import ANCHOR, encode, secret_name
 
 _GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 """They take tokenizer.json as it is, and have no named tokens by default."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
+from meshinfer.text.parsing.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.parser import Definitions
 

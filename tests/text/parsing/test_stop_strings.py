@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.text.stop_strings import StopScanner
+from meshinfer.text.parsing.stop_strings import StopScanner
 
 
 def _run(stops: list[str], pieces: list[str]) -> tuple[str, str | None]:

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import WordFinder
-from meshinfer.text.encoding import PIECE_CHARS, PLAUSIBLE_CHARS_PER_TOKEN
 from meshinfer.text.files import read_object
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.interface import EncodedInput
-from meshinfer.text.tokenizer import GuardedTokenizer
+from meshinfer.text.templates.chat_template import WordFinder
+from meshinfer.text.tokens.encoding import PIECE_CHARS, PLAUSIBLE_CHARS_PER_TOKEN
+from meshinfer.text.tokens.tokenizer import GuardedTokenizer
 
 QWEN_RERANKER_PROMPT = (
     "<|im_start|>system\nJudge whether the Document meets the requirements based on the Query and the Instruct "

@@ -18,7 +18,7 @@ from typing import Any, Protocol, cast
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.threads import parse_python
-from meshinfer.text.conversation import with_json_arguments
+from meshinfer.text.templates.conversation import with_json_arguments
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _ARGUMENTS = ("enable_thinking", "thinking_mode", "drop_thinking")

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.text import chat_template as word_finder
-from meshinfer.text.chat_template import ChatTemplate, WordFinder
-from meshinfer.text.encoding import PIECE_CHARS, PromptTooLong
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates import chat_template as word_finder
+from meshinfer.text.templates.chat_template import ChatTemplate, WordFinder
+from meshinfer.text.tokens.encoding import PIECE_CHARS, PromptTooLong
 from meshinfer_testing.text import tiny_tokenizer
 
 TEMPLATE = ChatTemplate("{% for m in messages %}{{ m.content }}{% endfor %}", {}, datetime.now)

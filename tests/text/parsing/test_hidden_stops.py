@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import THINKING_TEMPLATE, tiny_tokenizer
 

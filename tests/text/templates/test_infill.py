@@ -8,8 +8,8 @@ import pytest
 from tokenizers import Tokenizer
 
 from meshinfer.text.completion import TextAnswer
-from meshinfer.text.infill import FORMS, PREFIX, SUFFIX, InfillForm, can_infill
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.infill import FORMS, PREFIX, SUFFIX, InfillForm, can_infill
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 

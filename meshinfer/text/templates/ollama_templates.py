@@ -17,11 +17,11 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.formats.filenames import JINJA_FILE
 from meshinfer.models.modelfile import OWN_TEMPLATE, RENDERERS, is_bare
-from meshinfer.text.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.files import TemplateSources, read_object, stored_recipe, template_sources
 from meshinfer.text.gguf.templates import is_fallback
 from meshinfer.text.go_template.chat import GoChatTemplate
 from meshinfer.text.interface import Recipe
+from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.tool_calls.rendering import shows_whole_turn
 
 

@@ -22,7 +22,7 @@ from os.path import commonprefix
 from typing import Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import Template
+from meshinfer.text.templates.chat_template import Template
 
 
 def image_indexes(messages: Sequence[Mapping[str, Any]]) -> set[int]:

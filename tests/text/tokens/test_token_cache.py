@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 
-from meshinfer.text.encoding import TokenCache
-from meshinfer.text.tokenizer import GuardedTokenizer
+from meshinfer.text.tokens.encoding import TokenCache
+from meshinfer.text.tokens.tokenizer import GuardedTokenizer
 from meshinfer_testing.real_templates import real_text_model, template_names
 
 SECRET = "0123abcd"

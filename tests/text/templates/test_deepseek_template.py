@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer.text import deepseek_template
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates import deepseek_template
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.images import IMAGE_MARK
 from meshinfer_testing.text import write_tiny_text
 

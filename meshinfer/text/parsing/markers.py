@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshinfer.text import mlx_lm_files
-from meshinfer.text.mlx_lm_files import TokenizerFacts, Vocabulary
+from meshinfer.text.templates import mlx_lm_files
+from meshinfer.text.templates.mlx_lm_files import TokenizerFacts, Vocabulary
 
 _DISTINCT = (
     ("<mm:think>", "</mm:think>"),  # MiniMax M3

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher
 
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
-from meshinfer.text.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.model import TextModel
+from meshinfer.text.parsing.inkling import END, ROLE, TEXT, THINKING
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import tiny_tokenizer

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.images import IMAGE_MARK
 from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 
