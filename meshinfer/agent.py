@@ -44,10 +44,10 @@ from meshinfer.serving.machine.gpu_nodes import (
 from meshinfer.serving.model_files.files import keep_spare_copies
 from meshinfer.serving.service import Serving
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
-from meshinfer.system.cpu import PREFILL_VARIABLE
 from meshinfer.system.files import raise_open_files_limit
-from meshinfer.system.memory import map_large_blocks
-from meshinfer.system.power import leaving_percent, stay_awake, until_low
+from meshinfer.system.hardware.cpu import PREFILL_VARIABLE
+from meshinfer.system.hardware.memory import map_large_blocks
+from meshinfer.system.hardware.power import leaving_percent, stay_awake, until_low
 from meshinfer.system.priority import prefer_low_latency
 from meshinfer.system.processes import MessageSocket, parent_socket
 from meshinfer.system.signals import on_terminate

@@ -22,7 +22,7 @@ from meshinfer.serving.machine.facts import MachineFacts
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.usable_memory import offered_bytes
 from meshinfer.serving.model_files.pulls import Transfers
-from meshinfer.system.memory import available_bytes, total_bytes
+from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
 from meshinfer.topology.graph import Topology, quantise
 

@@ -52,9 +52,9 @@ from meshinfer.serving.peer_tokenizers import MeshTextLibrary
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.dark_wake import DarkWakes
+from meshinfer.system.hardware.dark_wake import DarkWakes
+from meshinfer.system.hardware.power import battery
 from meshinfer.system.host import host_name
-from meshinfer.system.power import battery
 from meshinfer.text.text_process import TextProcesses, vocabulary_difference
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.certificates import make_certificate

@@ -62,9 +62,9 @@ from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import probe_loads, wait_for_calm, watching_others
-from meshinfer.system.cpu import cpu_timer, thread_count, usable_cores
-from meshinfer.system.disk_speed import mapped_read_rate, parallel_read_rate
-from meshinfer.system.gpu_backends import hide_gpus
+from meshinfer.system.hardware.cpu import cpu_timer, thread_count, usable_cores
+from meshinfer.system.hardware.disk_speed import mapped_read_rate, parallel_read_rate
+from meshinfer.system.native.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.topology.devices import CPU_DEVICE

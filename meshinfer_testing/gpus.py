@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from meshinfer.system.hardware.nvidia import MLX_LIBRARY, mlx_library
 from meshinfer.system.host import is_windows
-from meshinfer.system.nvidia import MLX_LIBRARY, mlx_library
 
 
 def gpu_uuid(index: int) -> str:

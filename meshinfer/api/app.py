@@ -49,7 +49,7 @@ from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.api.tls import ApiCertificate, https_only
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
-from meshinfer.system import sockets
+from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 
 _log = logging.getLogger("meshinfer.http")

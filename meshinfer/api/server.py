@@ -44,8 +44,8 @@ from hypercorn.typing import ConnectionState
 from hypercorn.utils import parse_socket_addr
 from starlette.types import ASGIApp
 
-from meshinfer.system.async_sockets import with_ipv6_localhost
-from meshinfer.system.sockets import reset_on_close, set_send_timeout
+from meshinfer.system.network.async_sockets import with_ipv6_localhost
+from meshinfer.system.network.sockets import reset_on_close, set_send_timeout
 
 AT_ONCE = 4
 """Tasks that continue in one pass. Starting a request takes 20 to 30 steps of 0.2 ms, one per pass, so it overlaps with the start of

@@ -28,8 +28,8 @@ from meshinfer.base.errors import (
     facts_in,
 )
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
+from meshinfer.system.network.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
-from meshinfer.system.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
 
 if TYPE_CHECKING:
     import httpx

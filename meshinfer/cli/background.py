@@ -30,12 +30,12 @@ from meshinfer.cli.settings import kinds
 from meshinfer.cli.settings_file import VARIABLES, chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.system.files import move
-from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
+from meshinfer.system.network.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
+from meshinfer.system.network.sockets import listen
 from meshinfer.system.privacy import touch_private
 from meshinfer.system.processes import Child, module_command, start_child
 from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.system.signals import ask_to_end, kill_command
-from meshinfer.system.sockets import listen
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
 
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import

@@ -24,10 +24,10 @@ from meshinfer.models.catalogue import FORMS
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.models.forms import ChosenForm, chosen_form, error_of_both, fallback_note, files_at_hand, is_unavailable
 from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM
-from meshinfer.system import nvidia
-from meshinfer.system.cpu import usable_cores
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.cpu import usable_cores
+from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.host import gpu_api, has_symbol_interposition
-from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology

@@ -15,7 +15,7 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, out, warn, with_home
 from meshinfer.cli.word_wrap import padded
-from meshinfer.system.wsl import WSL_NAT, is_behind_wsl_nat
+from meshinfer.system.network.wsl import WSL_NAT, is_behind_wsl_nat
 from meshinfer.transport.home_lock import api_of, last_port
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast

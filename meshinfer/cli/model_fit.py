@@ -8,7 +8,7 @@ from typing import Any
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.system.memory import available_bytes
+from meshinfer.system.hardware.memory import available_bytes
 
 THIS_MACHINE = "this machine"
 

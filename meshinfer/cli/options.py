@@ -85,7 +85,7 @@ def reads(parse: Callable[[str], Value], named: str) -> Callable[[str], Value]:
 
 
 def _memory_here(text: str) -> int:
-    from meshinfer.system.memory import total_bytes  # noqa: PLC0415 - only where a size is given
+    from meshinfer.system.hardware.memory import total_bytes  # noqa: PLC0415 - only where a size is given
 
     return parse_memory(text, total_bytes())
 

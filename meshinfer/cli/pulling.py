@@ -44,7 +44,7 @@ def get_model(
     from meshinfer.models.catalogue import forms_named, parse_model_name
     from meshinfer.models.companions import missing_companion, pulling_beside
     from meshinfer.models.pull import pull
-    from meshinfer.system.power import blocking_sleep_assertion
+    from meshinfer.system.hardware.power import blocking_sleep_assertion
 
     make_home(home)  # with private permissions; the store would create it readable by everyone
     store, notes = store_of(home), list[str]()

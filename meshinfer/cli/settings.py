@@ -194,7 +194,7 @@ def _number(field: str, kind: Any, text: str) -> float:
     low, high = SPECS[field].minimum, SPECS[field].maximum
     try:
         if field == "memory_limit_bytes":
-            from meshinfer.system.memory import total_bytes
+            from meshinfer.system.hardware.memory import total_bytes
 
             value = parse_memory(text, total_bytes())
         elif "_bytes" in field:
@@ -237,7 +237,7 @@ def parse_item(field: str, text: str) -> str:
 
 
 def _gpu(text: str) -> str:
-    from meshinfer.system.nvidia import ALL, CPU, is_gpu_name
+    from meshinfer.system.hardware.nvidia import ALL, CPU, is_gpu_name
 
     name = CPU if text.lower() in {CPU, "cpu", "-1"} else ALL if text.lower() == ALL else text
     if not is_gpu_name(name):

@@ -24,7 +24,7 @@ from meshinfer.cli.background import end_agent
 from meshinfer.cli.stale_agent import update_agent
 from meshinfer.cli.terminal import err, out, use_any_encoding
 from meshinfer.config import default_home
-from meshinfer.system.local_network import firewall_command
+from meshinfer.system.network.local_network import firewall_command
 from meshinfer.system.services import TaskScheduler, service_manager
 from meshinfer.system.windows.installation import STILL_IN_USE
 from meshinfer.transport.home_lock import agent_runs

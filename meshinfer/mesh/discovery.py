@@ -33,7 +33,7 @@ from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.responder import Announced, Responder, can_be_used, why_unheard
 from meshinfer.mesh.roster_keeper import RosterKeeper
-from meshinfer.system.power import suspended_seconds
+from meshinfer.system.hardware.power import suspended_seconds
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ import trio
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.system.host import system_name
-from meshinfer.system.local_network import (
+from meshinfer.system.network.local_network import (
     firewall_hint,
     is_refusal,
     reads_firewall,

@@ -18,7 +18,7 @@ from meshinfer.base.ticks import next_tick
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.membership import FailureTimeouts, Membership
 from meshinfer.mesh.membership_events import Connected, Effect, Event, Late, PingAnswered, TimePassed
-from meshinfer.system.power import suspended_seconds
+from meshinfer.system.hardware.power import suspended_seconds
 
 log = logging.getLogger(__name__)
 

@@ -72,7 +72,7 @@ from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.mesh.routes import Routes, Routing
 from meshinfer.mesh.unreached import UnreachedNodes
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
-from meshinfer.system.local_network import BLOCKED, REFUSED, no_path
+from meshinfer.system.network.local_network import BLOCKED, REFUSED, no_path
 from meshinfer.topology.card import NodeCard, SeatState
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -19,7 +19,7 @@ from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange,
 
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.system.host import system_name
-from meshinfer.system.local_network import explain_dropped_multicast, keep_receiving
+from meshinfer.system.network.local_network import explain_dropped_multicast, keep_receiving
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 
 SERVICE = "_meshinfer._tcp.local."

@@ -19,7 +19,7 @@ from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.local_network import NO_PATH, inbound_cause, no_path
+from meshinfer.system.network.local_network import NO_PATH, inbound_cause, no_path
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
 from meshinfer.serving.seats.blocked_paths import BlockedPaths
 from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement

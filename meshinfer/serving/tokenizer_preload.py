@@ -15,7 +15,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.memory import available_bytes
+from meshinfer.system.hardware.memory import available_bytes
 
 log = logging.getLogger(__name__)
 

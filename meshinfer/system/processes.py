@@ -34,7 +34,7 @@ from contextlib import ExitStack, contextmanager
 from typing import IO, Any, NamedTuple, NoReturn
 
 from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, ProtocolError, facts_in
-from meshinfer.system.sockets import READABLE, Poller, socket_pair
+from meshinfer.system.network.sockets import READABLE, Poller, socket_pair
 
 if sys.platform == "win32":
     from meshinfer.system.windows import processes as windows

@@ -22,7 +22,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from meshinfer.base.errors import BadInput
-from meshinfer.system.adapters import AdapterKind, NetworkAdapter, network_adapters
+from meshinfer.system.network.adapters import AdapterKind, NetworkAdapter, network_adapters
 
 MAX_ADDRESSES = 16
 """A card can hold 32, but peers dial the addresses one after another, so more would only delay them."""

@@ -8,8 +8,8 @@ import socket
 from collections.abc import Iterator, Sequence
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
+from meshinfer.system.network.sockets import connect_locally
 from meshinfer.system.processes import MessageSocket
-from meshinfer.system.sockets import connect_locally
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.routes import MAX_ROUTE_BYTES, RouteReply, RouteRequest, RouteTicket

@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 
 from meshinfer.base.build import InstalledBuild
 from meshinfer.base.errors import BadInput
+from meshinfer.system.network.sockets import is_own_address
 from meshinfer.system.privacy import make_private_directory
-from meshinfer.system.sockets import is_own_address
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from meshinfer.system.sockets import with_known_localhost
+from meshinfer.system.network.sockets import with_known_localhost
 
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 """Formats an address with its IPv6 scope, without a lookup."""

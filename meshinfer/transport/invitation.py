@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput
-from meshinfer.system.adapters import network_adapters
+from meshinfer.system.network.adapters import network_adapters
 from meshinfer.transport.addresses import format_address, parse_address
 from meshinfer.transport.secret_files import MAX_SECRET_BYTES, write_secret
 

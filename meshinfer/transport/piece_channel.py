@@ -21,8 +21,8 @@ from dataclasses import dataclass
 
 from meshinfer.base import threads
 from meshinfer.base.errors import PeerLost, ProtocolError, Refused
+from meshinfer.system.network.sockets import limit_receive_window
 from meshinfer.system.priority import has_low_priority, yield_processor
-from meshinfer.system.sockets import limit_receive_window
 from meshinfer.transport.certificates import Certificate, make_certificate
 from meshinfer.transport.channel_server import ChannelServer
 from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial, receive_exactly

@@ -33,8 +33,8 @@ from trio import TaskStatus
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.system.async_processes import kill_child, receive_message, send_message, start_child
+from meshinfer.system.network.sockets import listen_locally
 from meshinfer.system.processes import DEVNULL, SOCKET_ARGUMENT, module_command
-from meshinfer.system.sockets import listen_locally
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 from meshinfer.transport.base import Transport
 from meshinfer.transport.dialling import CONNECT_SECONDS, ROUTE_SECONDS

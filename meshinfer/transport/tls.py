@@ -34,7 +34,7 @@ from typing import Any
 
 from meshinfer.base import threads
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
-from meshinfer.system.sockets import READABLE, SHUTDOWN_POLL_SECONDS, WRITABLE, Poller, listen, set_keep_alive
+from meshinfer.system.network.sockets import READABLE, SHUTDOWN_POLL_SECONDS, WRITABLE, Poller, listen, set_keep_alive
 from meshinfer.transport.certificates import Certificate, check_certificate, client_context, server_context, server_name
 from meshinfer.transport.dialling import (
     ANSWER_SECONDS,

@@ -46,7 +46,7 @@ class RouteTicket:
     """Lets a process ask its own agent for a connection to `peer`. It never leaves the machine."""
 
     address: Annotated[str, sized(1, 256)]
-    """For `system.sockets.connect_locally`."""
+    """For `system.network.sockets.connect_locally`."""
     secret: Secret = field(repr=False)
     peer: WireNodeId
     skips_own_port: bool = False

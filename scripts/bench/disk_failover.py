@@ -42,7 +42,7 @@ from meshinfer.base.units import GIB, MIB, format_bytes, parse_bytes
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.machine.speed_book import IDLE_LOAD
-from meshinfer.system.disk_speed import EXTENT_BYTES, READERS
+from meshinfer.system.hardware.disk_speed import EXTENT_BYTES, READERS
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
 from meshinfer_testing.real_agents.machine_faults import kills_for_memory_work, memory_group

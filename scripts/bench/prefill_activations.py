@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
-from meshinfer.system.cpu import thread_count
+from meshinfer.system.hardware.cpu import thread_count
 from scripts.bench import assets
 from scripts.bench.tables import header, row
 from tests.real_ollama import run_with_torch

@@ -17,7 +17,7 @@ import trio.testing
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from meshinfer.system import async_sockets
+from meshinfer.system.network import async_sockets
 from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, Server, running
 

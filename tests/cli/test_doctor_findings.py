@@ -15,8 +15,8 @@ from meshinfer.api.admin.recent_warnings import KEPT_WARNINGS, RecentWarnings
 from meshinfer.cli.doctor.machine import clock, disk, power, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
 from meshinfer.serving.reachability import ALLOW_RUNNERS
-from meshinfer.system.local_network import REFUSED, advice
-from meshinfer.system.power import Battery, minutes_of_gnome, minutes_of_macos
+from meshinfer.system.hardware.power import Battery, minutes_of_gnome, minutes_of_macos
+from meshinfer.system.network.local_network import REFUSED, advice
 
 NOW = 1_800_000_000.0
 

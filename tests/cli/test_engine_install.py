@@ -29,10 +29,10 @@ from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
-from meshinfer.system import llama_binding, llama_builds
-from meshinfer.system.cpu import cpu_flags
-from meshinfer.system.llama_builds import BuildHost, LlamaBackend, builds_for
-from meshinfer.system.nvidia import Gpu
+from meshinfer.system.hardware.cpu import cpu_flags
+from meshinfer.system.hardware.nvidia import Gpu
+from meshinfer.system.native import llama_binding, llama_builds
+from meshinfer.system.native.llama_builds import BuildHost, LlamaBackend, builds_for
 from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 
 WHEEL = f"llama_cpp_python-{LLAMA_VERSION}-py3-none-any.whl"
@@ -202,7 +202,7 @@ def test_cuda_libraries_among_the_packages_are_seen_and_preloaded(tmp_path: Path
     fake_nvidia_smi(tmp_path, [gpu_line(0)])
     program = f"""
 import sysconfig
-from meshinfer.system import llama_binding, llama_builds
+from meshinfer.system.native import llama_binding, llama_builds
 sysconfig.get_path, llama_builds.find_library = lambda _: {str(tmp_path)!r}, lambda _: None
 llama_binding.import_binding()
 print(llama_builds.builds_for(llama_builds.this_machine())[0].folder)

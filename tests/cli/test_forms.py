@@ -22,8 +22,8 @@ from meshinfer.models import pull as pulling
 from meshinfer.models.catalogue import FORMS, KNOWN, name_for_mlx, parse_model_name
 from meshinfer.models.forms import chosen_form
 from meshinfer.models.sources.quantisations import chosen_files, split_tag
+from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.host import is_windows
-from meshinfer.system.nvidia import cuda_build
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
@@ -173,7 +173,7 @@ def test_without_an_agent_vram_and_ram_are_told_apart(
     fake_nvidia_smi(tmp_path, [gpu_line(0, free_mib=12000)])
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr("meshinfer.system.nvidia.cuda_build", lambda: cuda)
+    monkeypatch.setattr("meshinfer.system.hardware.nvidia.cuda_build", lambda: cuda)
     monkeypatch.setattr("meshinfer.cli.engine.install.installed_backend", lambda: "cuda")
     monkeypatch.setattr(forms, "installed_extras", lambda: ("llama",) * has_llama)
     monkeypatch.setattr(forms, "total_bytes", lambda: 32 * 2**30)

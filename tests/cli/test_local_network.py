@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from meshinfer.cli import app, background, service
 from meshinfer.mesh import lan_access, responder
 from meshinfer.mesh.key_copies import MAX_WARNING
-from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED
+from meshinfer.system.network.local_network import DETACHED_VARIABLE, REFUSED
 from tests.cli.scripted_agent import ScriptedAgent
 
 LAN = [IPv4Interface("192.168.1.20/24")]

@@ -26,7 +26,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_speed,
     judge_tokens,
 )
-from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
+from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
 
 REQUEST = Request("greedy", (9,), 3)
 WHOLE, OTHER = SampledTokens(REQUEST, (1, 2, 3)), SampledTokens(REQUEST, (1, 5, 6))

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from meshinfer.cli import app, up
 from meshinfer.cli.doctor import command
-from meshinfer.system import wsl
-from meshinfer.system.wsl import is_behind_wsl_nat
+from meshinfer.system.network import wsl
+from meshinfer.system.network.wsl import is_behind_wsl_nat
 from meshinfer.transport.addresses import dialable_hosts, lan_interfaces
 from meshinfer.transport.mesh_key import new_join_code
 from tests.system.powershell_kit import POWERSHELL, SEARCH_PATH, calls_of, needs_powershell

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.ci
 TOKENS = 48
 STORY = "Write a story about a laptop."
 ALONE = """
-from meshinfer.system.llama_binding import import_binding
+from meshinfer.system.native.llama_binding import import_binding
 import_binding()  # the agents' CPU library, because another rounds differently
 import json, sys, llama_cpp
 model = llama_cpp.Llama(sys.argv[1], n_threads=1, n_threads_batch=1, flash_attn=True, verbose=False)

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from meshinfer.system.local_network import REFUSED
+from meshinfer.system.network.local_network import REFUSED
 from tests.e2e import test_namespaces
 from tests.e2e.mesh import wait_until
 from tests.e2e.test_namespaces import Machine, address_of, inside

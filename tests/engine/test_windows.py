@@ -22,10 +22,11 @@ from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.loading.tensor_uses import recorded_tensors
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.serving.machine.facts import mlx_channels
-from meshinfer.system import llama_binding, nvidia
-from meshinfer.system.c_runtime import mapped_zeros, runtime_advice
-from meshinfer.system.c_streams import c_stream
+from meshinfer.system.hardware import nvidia
 from meshinfer.system.installer import free_libraries
+from meshinfer.system.native import llama_binding
+from meshinfer.system.native.c_runtime import mapped_zeros, runtime_advice
+from meshinfer.system.native.c_streams import c_stream
 from meshinfer.topology.placement import RING
 from tests.engine.mlx.tiny_models import write_model
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.mesh.membership_driver import ALONE_SECONDS, HELD_DEAD_SECONDS, RESUMING_SECONDS, STALE_SECONDS, Resuming
-from meshinfer.system.power import suspended_seconds
+from meshinfer.system.hardware.power import suspended_seconds
 
 
 def test_a_node_is_resuming_until_it_hears_from_another_one() -> None:

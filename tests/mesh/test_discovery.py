@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, PeerSeen, Self, read_hint
 from meshinfer.mesh.responder import Announced, Responder
-from meshinfer.system.local_network import explain_dropped_multicast
+from meshinfer.system.network.local_network import explain_dropped_multicast
 from meshinfer_testing.real_agents.machines import needs_root
 
 PATIENCE_SECONDS = 20

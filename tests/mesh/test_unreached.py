@@ -2,7 +2,7 @@
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.unreached import HEARD_SECONDS, PATIENCE_SECONDS, UnreachedNodes
-from meshinfer.system.local_network import no_path
+from meshinfer.system.network.local_network import no_path
 
 BEN = NodeId("ben")
 

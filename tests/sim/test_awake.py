@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.system.power import LINGER_SECONDS, stay_awake
+from meshinfer.system.hardware.power import LINGER_SECONDS, stay_awake
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.engine import FakeSpeed
 from tests.sim.whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate, three_of

@@ -14,7 +14,7 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.backups import BATTERY_SECONDS
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.topology.card import NodeCard

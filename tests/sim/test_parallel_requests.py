@@ -12,7 +12,7 @@ import trio
 from meshinfer.base.units import GIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.seats.backups import BATTERY_SECONDS
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.witness import run_repeatably
 from meshinfer.wire.messages import Place
 from meshinfer_testing.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLaptop, TimedMesh, TimedResponse

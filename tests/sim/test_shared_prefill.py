@@ -11,7 +11,7 @@ import trio
 from meshinfer.base.units import GIB
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.backups import BATTERY_SECONDS
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.cluster import SimNode
 from meshinfer.testing.engine import Step
 from meshinfer_testing.timed_mesh import CABLE, DENSE, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh

@@ -22,7 +22,7 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import losses_now
 from meshinfer.serving.seats.backups import BACK_OFF_SECONDS, BATTERY_SECONDS, LOOK_SECONDS, SETTLE_SECONDS
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.engine import FakeRunner, FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer

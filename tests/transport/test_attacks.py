@@ -29,7 +29,7 @@ from libp2p.pubsub.pubsub import PUBSUB_SIGNING_PREFIX
 from libp2p.utils.varint import encode_uvarint, encode_varint_prefixed
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.system.sockets import reset_on_close
+from meshinfer.system.network.sockets import reset_on_close
 from meshinfer.transport.addresses import parse_address
 from meshinfer.transport.base import MAX_GOSSIP_BYTES, GossipReceived
 from meshinfer.transport.calls import ANSWER, encode_frame, encode_request

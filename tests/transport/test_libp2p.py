@@ -227,7 +227,7 @@ def adapter(name: str, *ips: str) -> ifaddr.Adapter:
     )
 
 
-@pytest.mark.posix("Unix's names of adapters; tests/system/test_adapters.py has those of Windows")
+@pytest.mark.posix("Unix's names of adapters; tests/system/network/test_adapters.py has those of Windows")
 def test_only_dialable_addresses_are_announced_most_likely_first(monkeypatch):
     adapters = [
         adapter("lo", "127.0.0.1", "::1"),

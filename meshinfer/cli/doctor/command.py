@@ -106,7 +106,7 @@ def _checks(
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
     from meshinfer.cli.doctor import machine, mesh, network
     from meshinfer.mesh.own_card import build_version
-    from meshinfer.system.local_network import agent_in_wsl, is_guest_agent
+    from meshinfer.system.network.local_network import agent_in_wsl, is_guest_agent
     from meshinfer.transport.addresses import vpn_interfaces
 
     try:

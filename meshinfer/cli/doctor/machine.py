@@ -29,10 +29,10 @@ from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.disk import ModelsDirectory, free_for_models
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.system.files import remove, temporary_directory
-from meshinfer.system.local_network import port_obstacle
-from meshinfer.system.memory import available_bytes, is_commit_limited, total_bytes
-from meshinfer.system.nvidia import UnusedGpu
-from meshinfer.system.power import battery, idle_sleep, leaving_percent
+from meshinfer.system.hardware.memory import available_bytes, is_commit_limited, total_bytes
+from meshinfer.system.hardware.nvidia import UnusedGpu
+from meshinfer.system.hardware.power import battery, idle_sleep, leaving_percent
+from meshinfer.system.network.local_network import port_obstacle
 from meshinfer.system.privacy import private_temporary
 from meshinfer.topology.devices import Device
 from meshinfer.topology.placement import LLAMA_ENGINE

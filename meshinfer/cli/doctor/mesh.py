@@ -10,7 +10,7 @@ from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.mesh_texts import SAME_VERSION, name_of, removal, round_trip, version_text, without_cpu_name
 from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
-from meshinfer.system.local_network import BLOCKED, NO_PATH, REFUSED
+from meshinfer.system.network.local_network import BLOCKED, NO_PATH, REFUSED
 from meshinfer.wire.roster import REMOVED
 
 _AWAY = {

@@ -9,8 +9,8 @@ from typing import Literal
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.config import Settings
-from meshinfer.system.local_network import Obstacle, check_firewall
-from meshinfer.system.wsl import wsl_obstacle
+from meshinfer.system.network.local_network import Obstacle, check_firewall
+from meshinfer.system.network.wsl import wsl_obstacle
 from meshinfer.transport.home_lock import pid_of
 
 

@@ -13,7 +13,7 @@ from meshinfer.cli.engine.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, out, print_json, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
-from meshinfer.system.llama_builds import LlamaBackend
+from meshinfer.system.native.llama_builds import LlamaBackend
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 

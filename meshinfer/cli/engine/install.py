@@ -22,10 +22,11 @@ from meshinfer.cli.terminal import Steps, err, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
 from meshinfer.serving.machine.device_trials import DeviceTrials
-from meshinfer.system.c_runtime import runtime_advice
+from meshinfer.system.hardware.power import blocking_sleep_assertion
 from meshinfer.system.installer import free_libraries, install_packages
-from meshinfer.system.llama_binding import vnni_library
-from meshinfer.system.llama_builds import (
+from meshinfer.system.native.c_runtime import runtime_advice
+from meshinfer.system.native.llama_binding import vnni_library
+from meshinfer.system.native.llama_builds import (
     BuildHost,
     LlamaBackend,
     LlamaBuild,
@@ -38,7 +39,6 @@ from meshinfer.system.llama_builds import (
     this_machine,
     tool_advice,
 )
-from meshinfer.system.power import blocking_sleep_assertion
 
 REQUIREMENTS = ("diskcache>=5.6.1",)
 """What the binding imports beyond meshinfer's own requirements."""

@@ -34,12 +34,12 @@ from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.sources.http_download import download_one, one_line, open_client
 from meshinfer.serving.machine.device_choice import DeviceRules, choose_devices
 from meshinfer.serving.machine.device_trials import HANGS, TRIAL_SECONDS
-from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice
-from meshinfer.system.cpu import cpu_flags, usable_cores
 from meshinfer.system.files import cache_directory, move, remove, temporary_directory, write_atomically
+from meshinfer.system.hardware.cpu import cpu_flags, usable_cores
 from meshinfer.system.installer import installer_environment, pip_command
-from meshinfer.system.llama_binding import binding_variables
-from meshinfer.system.llama_builds import (
+from meshinfer.system.native.c_runtime import prepare_c_runtime, runtime_advice
+from meshinfer.system.native.llama_binding import binding_variables
+from meshinfer.system.native.llama_builds import (
     COMPILERS,
     LIBRARIES,
     WHEEL_FLAGS,
@@ -78,7 +78,7 @@ _VNNI_VARIABLES = {"SKBUILD_CMAKE_TARGETS": "ggml-cpu", "SKBUILD_INSTALL_COMPONE
 _STEP = re.compile(rb"^\s*\[(?:(\d+)/(\d+)|\s*(\d+)%)\]", re.MULTILINE)
 """Of Ninja or Make."""
 _TRIAL = """
-from meshinfer.system.llama_binding import preload_cuda
+from meshinfer.system.native.llama_binding import preload_cuda
 preload_cuda()
 import llama_cpp as library
 library.llama_backend_init()

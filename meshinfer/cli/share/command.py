@@ -56,7 +56,7 @@ def share(
         out.print(_FROM_FOLDER[user_shell()], soft_wrap=True)
         return
     from meshinfer.cli.share.server import ShareServer
-    from meshinfer.system.local_network import firewall_hint
+    from meshinfer.system.network.local_network import firewall_hint
     from meshinfer.transport.addresses import dialable_hosts, format_address
     from meshinfer.transport.mesh_key import load_or_make
 

@@ -9,8 +9,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+from meshinfer.system.network.sockets import listen
 from meshinfer.system.programs import Shell
-from meshinfer.system.sockets import listen
 from meshinfer.transport.share_address import install_command
 
 _PAGE = """<!doctype html>

@@ -26,7 +26,7 @@ from packaging.utils import canonicalize_name
 import meshinfer
 from meshinfer.base.errors import Refused
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
-from meshinfer.system.nvidia import cuda_build
+from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
 _OF_INSTALLATION = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json"}

@@ -29,8 +29,8 @@ from meshinfer.engine.llama.state_format import State, logged_memories
 from meshinfer.engine.llama.threads import DecodeThreads
 from meshinfer.engine.llama.tuning import thread_counts
 from meshinfer.planning.capacity.llama_memory import llama_kv_format
-from meshinfer.system.c_runtime import set_variables
-from meshinfer.system.cpu import waited_seconds
+from meshinfer.system.hardware.cpu import waited_seconds
+from meshinfer.system.native.c_runtime import set_variables
 from meshinfer.topology.kv_format import KvFormat
 
 MOST_SEQUENCES = 255

@@ -13,8 +13,8 @@ from typing import Any
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama.library import failure, ggml_function, lc, start_backends
-from meshinfer.system.gpu_backends import BACKEND_VARIABLE
-from meshinfer.system.gpu_drivers import reserved_bytes
+from meshinfer.system.hardware.gpu_drivers import reserved_bytes
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import Offload
 from meshinfer.wire.found_devices import FoundDevice

@@ -20,8 +20,8 @@ from meshinfer.engine.llama.ggml import new_context
 from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
 from meshinfer.models.formats.gguf_architectures import Pooling, gguf_pooling
-from meshinfer.system.cpu import thread_count
-from meshinfer.system.memory import resident_bytes
+from meshinfer.system.hardware.cpu import thread_count
+from meshinfer.system.hardware.memory import resident_bytes
 from meshinfer.wire.embeddings import EmbedderInput
 
 _SEQUENCES = 64

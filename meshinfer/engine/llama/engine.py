@@ -22,8 +22,8 @@ from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.llama.cuts import layer_count
 from meshinfer.engine.llama.describe import check_runs, describe
-from meshinfer.system.cpu import cpu_timer, thread_count
-from meshinfer.system.memory import map_large_blocks
+from meshinfer.system.hardware.cpu import cpu_timer, thread_count
+from meshinfer.system.hardware.memory import map_large_blocks
 from meshinfer.topology.placement import Offload
 
 if TYPE_CHECKING:

@@ -35,7 +35,7 @@ from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_hea
 from meshinfer.models.formats.gguf_mtp import head_tensors
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
-from meshinfer.system.memory import advise_huge_pages, anonymous_mappings
+from meshinfer.system.hardware.memory import advise_huge_pages, anonymous_mappings
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
 from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
 

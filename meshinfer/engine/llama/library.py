@@ -19,7 +19,7 @@ from typing import Any
 
 from meshinfer.base.errors import EngineFault, MeshinferError, MissingExtra, OutOfMemory
 from meshinfer.models.engine_crashes import is_interruption
-from meshinfer.system.llama_binding import import_binding
+from meshinfer.system.native.llama_binding import import_binding
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from meshinfer.engine.llama.ggml import POINTER
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.slices import Slice, TensorContent
 from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufTensor, GgufValueType
-from meshinfer.system import c_streams
-from meshinfer.system.c_runtime import mapped_zeros
+from meshinfer.system.native import c_streams
+from meshinfer.system.native.c_runtime import mapped_zeros
 
 _ALIGNMENT = 32
 _OUTSIDE = (TensorContent.MAPPED, TensorContent.ABSENT)

@@ -31,7 +31,7 @@ from meshinfer.engine.llama.random_steps import BATCH_ROWS, CHUNK_TOKENS, CONTEX
 from meshinfer.engine.llama.tuning import repacks, thread_counts
 from meshinfer.engine.repeat import Times, repeat
 from meshinfer.planning.costs.cost import many_rows_seconds
-from meshinfer.system.cpu import beyond_caches, cpu_timer, waited_seconds
+from meshinfer.system.hardware.cpu import beyond_caches, cpu_timer, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.records import Sampling

@@ -41,7 +41,7 @@ from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.capacity.llama_memory import llama_host_bytes
-from meshinfer.system.memory import available_bytes, resident_bytes
+from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.frames import Tensor

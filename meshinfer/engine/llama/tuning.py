@@ -26,8 +26,8 @@ from meshinfer.engine.llama.random_model import TYPES, transformer
 from meshinfer.engine.llama.random_steps import random_steps
 from meshinfer.engine.llama.threads import ThreadCounts
 from meshinfer.models.formats.extras import LLAMA_VERSION
-from meshinfer.system.cpu import cpu_timer, possible_thread_counts, processor_name, thread_count
 from meshinfer.system.files import cache_directory, write_atomically
+from meshinfer.system.hardware.cpu import cpu_timer, possible_thread_counts, processor_name, thread_count
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.wire.speed_probe import LayerShape
 

@@ -29,7 +29,7 @@ from meshinfer.engine.llama.slices import with_tokenizer
 from meshinfer.models.formats.filenames import PROJECTOR
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.projector import Projector
-from meshinfer.system.cpu import thread_count
+from meshinfer.system.hardware.cpu import thread_count
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
 from meshinfer.wire.images import Image, ImageLayout, ImageRun
 

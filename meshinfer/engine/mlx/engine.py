@@ -21,7 +21,7 @@ from meshinfer.engine.mlx.machine.platform import Platform, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.embedders import embedder_settings
 from meshinfer.models.formats.filenames import CONFIG
-from meshinfer.system.memory import map_large_blocks
+from meshinfer.system.hardware.memory import map_large_blocks
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId

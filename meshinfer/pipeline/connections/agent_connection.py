@@ -17,8 +17,8 @@ from typing import NoReturn
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.pipeline.connections.counters import RunnerCounters
+from meshinfer.system.network.sockets import EXIT_DISCARDS_SENT_DATA
 from meshinfer.system.processes import MessageSocket
-from meshinfer.system.sockets import EXIT_DISCARDS_SENT_DATA
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from meshinfer.pipeline.connections.channel import JOIN_BYTES, Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.system.sockets import READABLE, WRITABLE, Poller
+from meshinfer.system.network.sockets import READABLE, WRITABLE, Poller
 
 _HEADER = struct.Struct(">2s2xIQI")
 _MAGIC = b"MS"

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 
 from meshinfer.pipeline.scheduling.step_timeout import ColdSteps, context_factor, paging_seconds
-from meshinfer.system.memory import peak_resident_bytes, resident_bytes
+from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
 from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.wire.runner_control import Heartbeat
 

@@ -24,7 +24,7 @@ from meshinfer.models.engine_crashes import is_interruption, is_start_crash, job
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import write_atomically
-from meshinfer.system.gpu_drivers import driver_versions
+from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.topology.devices import CPU_DEVICE, Device
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 

@@ -32,9 +32,9 @@ from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE
 from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices, with_reserved_memory
 from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice, run_trial
 from meshinfer.serving.machine.usable_memory import NEWS_SHARE, OUT_OF_MEMORY_SECONDS, children_bytes, offered_bytes
-from meshinfer.system import nvidia
-from meshinfer.system.gpu_backends import VULKAN_VARIABLE
-from meshinfer.system.memory import available_bytes, total_bytes
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.memory import available_bytes, total_bytes
+from meshinfer.system.native.gpu_backends import VULKAN_VARIABLE
 from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, Device, MemoryPool

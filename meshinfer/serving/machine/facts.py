@@ -31,14 +31,14 @@ from meshinfer.models.engine_jobs import engine_command, run_engine
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.serving.machine.usable_memory import children_bytes, offered_bytes
-from meshinfer.system.c_runtime import has_mlx_ring, runtime_advice
-from meshinfer.system.cpu import usable_cores
 from meshinfer.system.files import write_atomically
+from meshinfer.system.hardware.cpu import usable_cores
+from meshinfer.system.hardware.memory import available_bytes, total_bytes, wired_limit_bytes
+from meshinfer.system.hardware.nvidia import mlx_library, own_gpu
 from meshinfer.system.host import has_symbol_interposition, has_unified_memory, platform_name
-from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
-from meshinfer.system.nvidia import mlx_library, own_gpu
+from meshinfer.system.native.c_runtime import has_mlx_ring, runtime_advice
+from meshinfer.system.network.rdma import has_rdma
 from meshinfer.system.processes import ChildOutput, last_line
-from meshinfer.system.rdma import has_rdma
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
 log = logging.getLogger(__name__)

@@ -30,8 +30,8 @@ from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.serving.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice
-from meshinfer.system import nvidia
 from meshinfer.system.async_processes import kill_child, read_lines, send_message, start_child
+from meshinfer.system.hardware import nvidia
 from meshinfer.system.host import gpu_api
 from meshinfer.system.processes import DEVNULL, PIPE, SOCKET_ARGUMENT, MessageSocket, module_command
 from meshinfer.topology.graph import Topology

@@ -33,7 +33,7 @@ from meshinfer.serving.machine.node_probes import device_probe, node_probe
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system import nvidia
+from meshinfer.system.hardware import nvidia
 from meshinfer.topology.devices import Device
 from meshinfer.wire.runner_control import COMPUTED_NAN
 

@@ -23,8 +23,8 @@ from meshinfer.serving.machine.speed_process import MEASURING_SECONDS, ProbeQues
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.hardware.memory import available_bytes
 from meshinfer.system.host import has_unified_memory
-from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device

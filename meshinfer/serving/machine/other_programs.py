@@ -16,7 +16,7 @@ from statistics import median_low
 
 import psutil
 
-from meshinfer.system.cpu import allowed_cores, usable_cores
+from meshinfer.system.hardware.cpu import allowed_cores, usable_cores
 from meshinfer.topology.card import NodeCard
 
 LOOK_SECONDS = 10.0

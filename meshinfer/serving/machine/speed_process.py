@@ -16,9 +16,9 @@ from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
-from meshinfer.system.cpu import PREFILL_VARIABLE, processor_name, usable_cores
-from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
-from meshinfer.system.power import battery
+from meshinfer.system.hardware.cpu import PREFILL_VARIABLE, processor_name, usable_cores
+from meshinfer.system.hardware.nvidia import CPU, DEVICE_VARIABLE
+from meshinfer.system.hardware.power import battery
 from meshinfer.system.processes import ChildOutput, last_line, reported_error
 from meshinfer.system.signals import exit_code_text
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS

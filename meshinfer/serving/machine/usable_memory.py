@@ -24,8 +24,8 @@ import trio
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
+from meshinfer.system.hardware.memory import available_bytes, footprint_bytes, wired_limit_bytes
 from meshinfer.system.host import has_unified_memory, system_name
-from meshinfer.system.memory import available_bytes, footprint_bytes, wired_limit_bytes
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.runner_control import Heartbeat
 

@@ -32,7 +32,7 @@ from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger
 from meshinfer.serving.seats.seat_effects import SeatEffect
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.system.power import Battery
+from meshinfer.system.hardware.power import Battery
 from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat

@@ -10,7 +10,7 @@ from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.runner_process import ILLEGAL_INSTRUCTION
-from meshinfer.system.power import suspended_seconds
+from meshinfer.system.hardware.power import suspended_seconds
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.devices import MAIN_POOL, RAM_POOL
 from meshinfer.wire.runner_control import Heartbeat

@@ -39,7 +39,7 @@ def calling_stream(
     library: ctypes.CDLL,
     open_file: Callable[[bytes, bytes], int | None],
 ) -> Generator[int]:
-    """Implements `system.c_streams.c_stream` on Windows. `read` and `seek` are callbacks as for `funopen`."""
+    """Implements `system.native.c_streams.c_stream` on Windows. `read` and `seek` are callbacks as for `funopen`."""
     slots = dict(imports(library))
     if missing := {"ReadFile", "SetFilePointerEx", "fclose"} - slots.keys():
         raise OSError(f"this build of llama.cpp does not read files with {min(missing)}")

@@ -16,7 +16,7 @@ from typing import Any
 from weakref import finalize
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.system.llama_binding import import_binding
+from meshinfer.system.native.llama_binding import import_binding
 from meshinfer.text.grammar.compiler import with_deep_stack
 from meshinfer.text.templates.chat_template import WordFinder
 from meshinfer.text.tokens.detokenizer import TokenBytes

@@ -47,7 +47,7 @@ from libp2p.transport.upgrader import TransportUpgrader
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import NodeId
-from meshinfer.system.async_sockets import open_tcp_listeners
+from meshinfer.system.network.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import with_scopes
 from meshinfer.transport.calls import read_exactly
 from meshinfer.transport.host_names import HostNames

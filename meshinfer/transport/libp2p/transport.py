@@ -111,7 +111,7 @@ class Libp2pSettings:
     """How long the peer may take to send anything after a ping. Raising it detects stopped processes later; lowering it
     disconnects busy ones."""
     is_asleep: Callable[[], bool] = lambda: False
-    """While this is true, no connection opens (`system.dark_wake`). Peers have closed the earlier ones during the sleep."""
+    """While this is true, no connection opens (`system.hardware.dark_wake`). Peers have closed the earlier ones during the sleep."""
 
 
 @dataclass(eq=False, slots=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.models.formats.extras import LLAMA_PACKAGE
-from meshinfer.system.gpu_backends import BACKEND_VARIABLE
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
 from scripts.bench.assets import llama_cpp_source
 
 GPU = "Faulty0"

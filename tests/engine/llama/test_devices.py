@@ -15,7 +15,7 @@ import pytest
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama.devices import model_parameters
 from meshinfer.serving.machine.devices import find_devices
-from meshinfer.system.gpu_backends import BACKEND_VARIABLE
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
 from meshinfer.topology.placement import DeviceLayers, Offload
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.vulkan import vulkan_environment

@@ -13,7 +13,7 @@ from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.random_model import TYPES, transformer
 from meshinfer.engine.llama.threads import DECODE_TOKENS, DecodeThreads, ThreadCounts
 from meshinfer.models.formats.gguf import stored_gguf_names
-from meshinfer.system.cpu import possible_thread_counts, thread_count
+from meshinfer.system.hardware.cpu import possible_thread_counts, thread_count
 from meshinfer.wire.speed_probe import LayerShape
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import cache_directory
-from meshinfer.system.gpu_backends import BACKEND_VARIABLE, VULKAN_VARIABLE
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE, VULKAN_VARIABLE
 from scripts.bench.assets import llama_cpp_source
 
 PACKAGES = ("mesa-lavapipe", "shaderc", "libvulkan-headers", "libvulkan-loader", "spirv-headers")

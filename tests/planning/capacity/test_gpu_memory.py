@@ -32,9 +32,9 @@ from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
 from meshinfer.serving.machine.usable_memory import children_bytes
 from meshinfer.serving.seats.runner_orders import _in_flight
-from meshinfer.system import memory as available_memory
-from meshinfer.system.memory import peak_resident_bytes, resident_bytes
-from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu
+from meshinfer.system.hardware import memory as available_memory
+from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
+from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshinfer.system.power import LOOK_SECONDS, Battery, battery, until_low
+from meshinfer.system.hardware.power import LOOK_SECONDS, Battery, battery, until_low
 
 Clock = trio.testing.MockClock
 

@@ -17,7 +17,7 @@ from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected
 from meshinfer.serving.machine import gpu_nodes
 from meshinfer.serving.machine.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
 from meshinfer.serving.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
-from meshinfer.system import nvidia
+from meshinfer.system.hardware import nvidia
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 

@@ -19,7 +19,7 @@ from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.serving.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.serving.machine.node_probes import only_device
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
-from meshinfer.system import nvidia
+from meshinfer.system.hardware import nvidia
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat

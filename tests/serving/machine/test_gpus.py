@@ -20,8 +20,8 @@ from meshinfer.config import Settings
 from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, engine_facts
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, GpuShare, further_settings, gpu_shares, take_device
-from meshinfer.system import nvidia
-from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu, UnusedGpu, choose_gpus
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu, UnusedGpu, choose_gpus
 from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")

@@ -17,7 +17,7 @@ from typing import Any
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.cli.settings_file import VARIABLES
 from meshinfer.system.files import remove_tree
-from meshinfer.system.nvidia import DEVICE_VARIABLE
+from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE
 from meshinfer.system.processes import (
     LOOK_SECONDS,
     PIPE,

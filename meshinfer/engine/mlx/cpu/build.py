@@ -26,10 +26,10 @@ from pathlib import Path
 
 import filelock
 
-from meshinfer.system.cpu import AVX512_FLAGS, AVX512_VNNI_FLAGS, cpu_info, processor_flags
 from meshinfer.system.files import cache_directory
+from meshinfer.system.hardware.cpu import AVX512_FLAGS, AVX512_VNNI_FLAGS, cpu_info, processor_flags
+from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.host import is_linux
-from meshinfer.system.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
 HERE = Path(__file__).parent

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library, built_library
 from meshinfer.models.formats.extras import LLAMA, installed_extras
-from meshinfer.system.cpu import prefill_bits, thread_count
+from meshinfer.system.hardware.cpu import prefill_bits, thread_count
 from meshinfer.system.host import has_unified_memory, is_linux, system_name
 
 _OFF = ("off", "none", "0")

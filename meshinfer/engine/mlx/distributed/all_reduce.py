@@ -32,7 +32,7 @@ from meshinfer.pipeline.connections.all_reduce import RankExchange
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.system.rdma import rdma_devices, rdma_ports
+from meshinfer.system.network.rdma import rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, ChannelKind
 
 log = logging.getLogger(__name__)

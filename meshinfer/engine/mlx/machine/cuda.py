@@ -19,8 +19,8 @@ import filelock
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.cpu.build import spare_mlx
-from meshinfer.system import nvidia
 from meshinfer.system.files import cache_directory, move, remove_tree, temporary_directory
+from meshinfer.system.hardware import nvidia
 from meshinfer.system.installer import free_libraries, install_packages
 
 

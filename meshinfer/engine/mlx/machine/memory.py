@@ -18,7 +18,7 @@ import mlx.core as mx
 from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.engine.interface import MemoryReading
-from meshinfer.system.memory import resident_bytes
+from meshinfer.system.hardware.memory import resident_bytes
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ import mlx.core as mx
 import psutil
 
 from meshinfer.engine.repeat import Clock
-from meshinfer.system.memory import swap_used_bytes
+from meshinfer.system.hardware.memory import swap_used_bytes
 from meshinfer.wire.speed_probe import MemoryTrial, StoppedBy
 
 STEPS = 64

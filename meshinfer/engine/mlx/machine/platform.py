@@ -9,7 +9,7 @@
   bfloat16 scales runs 7 times slower there, with float16 scales 40 times.
 - CPU and CUDA: linear attention and Mamba use a fused operation (`engine.mlx.steps.recurrent`).
 - Importing mlx-lm would lower the process's limit of open files permanently (to 4096); this is prevented.
-- Windows: MLX can open paths with any letters, and a missing file does not end the process (`system.c_runtime`).
+- Windows: MLX can open paths with any letters, and a missing file does not end the process (`system.native.c_runtime`).
 - Linux: freed arrays go back to the system.
 - mlx-lm imports transformers and huggingface_hub, which no runner needs. Without them a runner starts 1.6 s sooner and takes
   34 MiB less.
@@ -30,11 +30,11 @@ from typing import Any
 
 from meshinfer.engine.mlx.cpu.library import KernelStatus, use_kernels
 from meshinfer.engine.mlx.machine.cuda import provide_cpu_build, use_cuda
-from meshinfer.system import nvidia
-from meshinfer.system.c_runtime import prepare_c_runtime
 from meshinfer.system.files import fixed_resource_limits, raise_open_files_limit
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.memory import map_large_blocks
 from meshinfer.system.host import gpu_api, is_linux
-from meshinfer.system.memory import map_large_blocks
+from meshinfer.system.native.c_runtime import prepare_c_runtime
 
 _METAL_VARIABLES = {
     "AGX_RELAX_CDM_CTXSTORE_TIMEOUT": "1",  # or macOS ends long kernels while the display is on (ml-explore/mlx#3267)

@@ -37,7 +37,7 @@ from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, NARROW, Ra
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.engine.repeat import Clock, Times, repeat
 from meshinfer.planning.costs.cost import many_rows_seconds
-from meshinfer.system.cpu import beyond_caches, waited_seconds
+from meshinfer.system.hardware.cpu import beyond_caches, waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed, engine_kind
 from meshinfer.wire.records import Sampling

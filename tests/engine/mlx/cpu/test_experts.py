@@ -20,7 +20,7 @@ from meshinfer.engine.mlx.cpu.library import parts_of_step
 from meshinfer.engine.mlx.cpu.weight_layout import interleave_weights
 from meshinfer.engine.mlx.gguf.layers import use_blocks
 from meshinfer.engine.mlx.machine.platform import prepare_process, uses_gpu_path
-from meshinfer.system.cpu import thread_count
+from meshinfer.system.hardware.cpu import thread_count
 from tests.engine.mlx.cpu.test_narrow_prefill import LIBRARY, in_bits, normal
 from tests.engine.mlx.gguf.test_blocks import random_blocks
 

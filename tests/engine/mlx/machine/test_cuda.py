@@ -17,7 +17,7 @@ from meshinfer.engine.mlx.cpu.build import spare_mlx, targets
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine import cuda, platform
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.system import nvidia
+from meshinfer.system.hardware import nvidia
 from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 from tests.engine.mlx.tiny_models import write_model
 

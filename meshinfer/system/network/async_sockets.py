@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import trio
 
-from meshinfer.system.sockets import REFUSALS_ARE_SLOW, listen
+from meshinfer.system.network.sockets import REFUSALS_ARE_SLOW, listen
 
 
 async def open_tcp_listeners(host: str, port: int) -> list[trio.SocketListener]:

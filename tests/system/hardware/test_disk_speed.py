@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer.system import disk_speed
-from meshinfer.system.disk_speed import EXTENT_BYTES, mapped_read_rate, parallel_read_rate
+from meshinfer.system.hardware import disk_speed
+from meshinfer.system.hardware.disk_speed import EXTENT_BYTES, mapped_read_rate, parallel_read_rate
 
 Measure = Callable[[Path], float]
 pytestmark = pytest.mark.parametrize("measure", [mapped_read_rate, parallel_read_rate])

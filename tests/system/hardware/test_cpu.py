@@ -8,8 +8,15 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from meshinfer.system import cpu
-from meshinfer.system.cpu import compute_cores, cpu_flags, group_share, processor_name, thread_count, usable_cores
+from meshinfer.system.hardware import cpu
+from meshinfer.system.hardware.cpu import (
+    compute_cores,
+    cpu_flags,
+    group_share,
+    processor_name,
+    thread_count,
+    usable_cores,
+)
 from meshinfer.system.host import platform_name
 
 

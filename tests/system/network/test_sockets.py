@@ -1,4 +1,4 @@
-"""`system.sockets`: ports, polling and TCP options."""
+"""`system.network.sockets`: ports, polling and TCP options."""
 
 from __future__ import annotations
 
@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 
-from meshinfer.system.sockets import READABLE, WRITABLE, Poller, listen, reset_on_close, set_keep_alive, socket_pair
+from meshinfer.system.network.sockets import (
+    READABLE,
+    WRITABLE,
+    Poller,
+    listen,
+    reset_on_close,
+    set_keep_alive,
+    socket_pair,
+)
 from meshinfer.system.windows.sockets import SelectPoller
 
 

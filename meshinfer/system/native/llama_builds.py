@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from meshinfer.system import nvidia
-from meshinfer.system.cpu import cpu_flags
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.cpu import cpu_flags
 from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors, is_windows, system_name
 
 

@@ -8,8 +8,8 @@ from ipaddress import IPv4Interface
 import ifaddr
 import pytest
 
-from meshinfer.system.adapters import network_adapters, windows_kind
-from meshinfer.system.local_network import keep_receiving
+from meshinfer.system.network.adapters import network_adapters, windows_kind
+from meshinfer.system.network.local_network import keep_receiving
 
 ETHERNET, WIFI = 6, 71
 

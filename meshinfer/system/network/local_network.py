@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Interface
 
-from meshinfer.system.adapters import network_adapters
 from meshinfer.system.host import is_macos, is_windows, system_name
+from meshinfer.system.network.adapters import network_adapters
 from meshinfer.system.windows.firewall_rules import (
     MDNS_PORT,
     PROFILES,

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import psutil
 
-from meshinfer.system.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
-from meshinfer.system.memory import sysctl_number
+from meshinfer.system.hardware.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
+from meshinfer.system.hardware.memory import sysctl_number
 
 if sys.platform == "win32":
     from meshinfer.system.windows import cpu as windows

@@ -11,11 +11,11 @@ from typing import Any
 
 from meshinfer.base.errors import MissingExtra
 from meshinfer.base.ids import digest_hex
-from meshinfer.system.c_runtime import prepare_c_runtime, runtime_advice, set_variables
-from meshinfer.system.cpu import AVX512_VNNI_FLAGS, cpu_flags
 from meshinfer.system.files import cache_directory
+from meshinfer.system.hardware.cpu import AVX512_VNNI_FLAGS, cpu_flags
+from meshinfer.system.hardware.nvidia import cuda_variables, packaged_cuda_libraries
 from meshinfer.system.host import is_windows
-from meshinfer.system.nvidia import cuda_variables, packaged_cuda_libraries
+from meshinfer.system.native.c_runtime import prepare_c_runtime, runtime_advice, set_variables
 
 _ENVIRONMENT = {
     "GGML_NO_BACKTRACE": "1",  # an abort would start a debugger, and bury its message under the stack

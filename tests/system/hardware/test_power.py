@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from meshinfer.cli.doctor import machine
-from meshinfer.system.power import blocking_sleep_assertion, sleep_assertion
+from meshinfer.system.hardware.power import blocking_sleep_assertion, sleep_assertion
 
 pytestmark = pytest.mark.posix("Windows has a power request instead of these tools")
 
 HOLD = """
 import sys, trio
-from meshinfer.system.power import sleep_assertion
+from meshinfer.system.hardware.power import sleep_assertion
 async def hold():
     async with sleep_assertion():
         await trio.sleep_forever()

@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer.system.gpu_drivers import driver_versions, reserved_bytes
+from meshinfer.system.hardware.gpu_drivers import driver_versions, reserved_bytes
 
 
 @pytest.mark.posix("Windows has its drivers in the registry")

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.system.power import suspended_seconds
+from meshinfer.system.hardware.power import suspended_seconds
 from meshinfer.system.processes import tool_output
 
 log = logging.getLogger(__name__)

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from meshinfer.mesh.key_copies import MAX_WARNING
-from meshinfer.system import local_network
-from meshinfer.system.adapters import NetworkAdapter
-from meshinfer.system.local_network import BLOCKED, explain_taken_port, firewall_hint
+from meshinfer.system.network import local_network
+from meshinfer.system.network.adapters import NetworkAdapter
+from meshinfer.system.network.local_network import BLOCKED, explain_taken_port, firewall_hint
 from meshinfer.system.windows.firewall_rules import (
     ConnectedNetwork,
     FirewallState,

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from meshinfer.base.errors import PeerLost
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_driver import MembershipDriver
-from meshinfer.system.dark_wake import LONGEST_SECONDS, DarkWakes, lacks_graphics
+from meshinfer.system.hardware.dark_wake import LONGEST_SECONDS, DarkWakes, lacks_graphics
 from tests.transport.real_transports import Nodes, connect, until
 
 REGISTRY = """+-o IOPMrootDomain  <class IOPMrootDomain, id 0x100000110, registered, matched, active, busy 0 (0 ms), retain 90>

@@ -9,7 +9,7 @@ import ifaddr
 import pytest
 
 from meshinfer.serving.machine.facts import mlx_channels
-from meshinfer.system.rdma import Port, rdma_devices, rdma_ports
+from meshinfer.system.network.rdma import Port, rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, RING
 
 IBV_DEVICES = """\

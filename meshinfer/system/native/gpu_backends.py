@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshinfer.system.c_runtime import set_variables
+from meshinfer.system.native.c_runtime import set_variables
 
 BACKEND_VARIABLE = "GGML_BACKEND_PATH"
 """The library of a further backend, built from the same version of llama.cpp."""

@@ -25,7 +25,7 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.units import MIB
-from meshinfer.system.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
+from meshinfer.system.hardware.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
 
 _UNLIMITED = 2**60
 """Version 1 reports "no limit" as a number near 2**63."""

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.system import memory
-from meshinfer.system.memory import available_bytes, group_headroom_bytes, reclaimable_on_macos
+from meshinfer.system.hardware import memory
+from meshinfer.system.hardware.memory import available_bytes, group_headroom_bytes, reclaimable_on_macos
 
 GIB = 2**30
 

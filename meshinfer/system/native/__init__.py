@@ -1,0 +1,1 @@
+"""What the engines' native libraries need, and which build of llama.cpp suits. Read `llama_binding` first."""
