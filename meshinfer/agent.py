@@ -23,8 +23,8 @@ from meshinfer.agent_card import LOOK_AROUND_SECONDS, refresh_card
 from meshinfer.agent_parts import AgentParts, AgentSetup
 from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
-from meshinfer.api.auth import is_loopback
-from meshinfer.api.tls import ApiCertificate
+from meshinfer.api.http.tls import ApiCertificate
+from meshinfer.api.security.auth import is_loopback
 from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import NodeId

@@ -23,7 +23,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshinfer.api.access import required_role, restricted
 from meshinfer.api.admin.cache import CacheApi
 from meshinfer.api.admin.events import EventsApi
 from meshinfer.api.admin.health import HealthApi
@@ -34,19 +33,20 @@ from meshinfer.api.admin.members import MembersApi
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
-from meshinfer.api.auth import Guard, require_key
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import drop_tracebacks
+from meshinfer.api.http.routing import Paths, error_response, not_found, options_response, wrong_method
+from meshinfer.api.http.server import PATIENCE_SECONDS, serve_connections
+from meshinfer.api.http.tls import ApiCertificate, https_only
 from meshinfer.api.inference import InferenceApi
-from meshinfer.api.models import ModelsApi
+from meshinfer.api.naming.models import ModelsApi
 from meshinfer.api.ollama.models import OllamaModelsApi
 from meshinfer.api.ollama.own_models import OwnModelsApi
 from meshinfer.api.page import PageApi
-from meshinfer.api.routing import Paths, error_response, not_found, options_response, wrong_method
-from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
-from meshinfer.api.sign_in import SignInApi
+from meshinfer.api.security.access import required_role, restricted
+from meshinfer.api.security.auth import Guard, require_key
+from meshinfer.api.security.sign_in import SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
-from meshinfer.api.tls import ApiCertificate, https_only
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
 from meshinfer.system.network import sockets

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 from meshinfer.api.errors import openai_body
-from meshinfer.api.sse import CONTENT_TYPE, comment, data_event, to_json
+from meshinfer.api.http.sse import CONTENT_TYPE, comment, data_event, to_json
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_wait

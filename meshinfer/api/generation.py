@@ -23,23 +23,23 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
-from meshinfer.api.billing_line import without_billing_lines
-from meshinfer.api.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
 from meshinfer.api.call_stream import until_broken_call
-from meshinfer.api.client_keys import require_share
-from meshinfer.api.conversation_dates import ConversationDates
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Tools, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in, setting_remedy
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
-from meshinfer.api.model_defaults import configured_text, with_defaults
-from meshinfer.api.next_turn import NextTurn, has_next_turn
-from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
-from meshinfer.api.sampling_options import with_penalty_factor
-from meshinfer.api.structured_output import OutputCheck
-from meshinfer.api.thinking_budget import ThinkingBudget, budget_of, within_budget
-from meshinfer.api.truncation import can_drop_turns, prompt_budget
+from meshinfer.api.parameters.model_defaults import configured_text, with_defaults
+from meshinfer.api.parameters.sampling_options import with_penalty_factor
+from meshinfer.api.parameters.structured_output import OutputCheck
+from meshinfer.api.parameters.thinking_budget import ThinkingBudget, budget_of, within_budget
+from meshinfer.api.prompting.billing_line import without_billing_lines
+from meshinfer.api.prompting.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
+from meshinfer.api.prompting.conversation_dates import ConversationDates
+from meshinfer.api.prompting.next_turn import NextTurn, has_next_turn
+from meshinfer.api.prompting.prompts import LaidOutImages, Prompt, tokenised_prompts
+from meshinfer.api.prompting.truncation import can_drop_turns, prompt_budget
+from meshinfer.api.security.client_keys import require_share
 from meshinfer.base.errors import DeadlineExceeded, ErrorFacts, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.base.units import format_list

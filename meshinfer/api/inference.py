@@ -19,25 +19,25 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
-from meshinfer.api.cache_misses import RecentPrompts
-from meshinfer.api.client_keys import client_key_id, needs_owner
-from meshinfer.api.conversation_dates import ConversationDates
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import GenerationResponse
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
-from meshinfer.api.model_defaults import given_parameters
-from meshinfer.api.model_lookup import known_model, model_with_id, names_in, taken, up_to_date
-from meshinfer.api.model_names import MeantModel, plain_name
+from meshinfer.api.naming.model_lookup import known_model, model_with_id, names_in, taken, up_to_date
+from meshinfer.api.naming.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
-from meshinfer.api.request_fields import allows_storing
-from meshinfer.api.response import GenerationResponse
-from meshinfer.api.tokenize import TokenisingApi
+from meshinfer.api.parameters.model_defaults import given_parameters
+from meshinfer.api.parameters.request_fields import allows_storing
+from meshinfer.api.prompting.cache_misses import RecentPrompts
+from meshinfer.api.prompting.conversation_dates import ConversationDates
+from meshinfer.api.prompting.tokenize import TokenisingApi
+from meshinfer.api.security.client_keys import client_key_id, needs_owner
 from meshinfer.base.errors import BadInput, NotFound
 from meshinfer.base.ids import SessionId
 from meshinfer.caches.store import cache_directory

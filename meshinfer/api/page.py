@@ -21,8 +21,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from meshinfer.api.backend import Backend
-from meshinfer.api.clients import page_module
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.spec.clients import page_module
 
 OLLAMA_GREETING = "Ollama is running"
 """What clients of Ollama's API look for at `/`. Browsers ask for HTML."""

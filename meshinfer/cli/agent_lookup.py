@@ -20,7 +20,7 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.transport.home_lock import agent_runs, api_of, models_of
 
 if TYPE_CHECKING:
-    from meshinfer.api.model_names import MeantModel, ModelNames
+    from meshinfer.api.naming.model_names import MeantModel, ModelNames
     from meshinfer.models.store import ModelStore
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -80,7 +80,7 @@ def mesh_names(url: str, api_key: str, more: Iterable[str] = ()) -> ModelNames:
     """The names of the mesh's models and of `more`, without the settings of own models."""
     import msgspec
 
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.wire.model_records import ModelRecord
 
     answer = _catalogue(url, api_key)
@@ -90,7 +90,7 @@ def mesh_names(url: str, api_key: str, more: Iterable[str] = ()) -> ModelNames:
 
 def home_names(home: Path | None, api_key: str, stored: Iterable[str]) -> ModelNames:
     """The names of the `stored` models. The mesh's models are included if the home's agent runs."""
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.models.lineage import shared_id
     from meshinfer.models.record_files import read_records
     from meshinfer.wire.model_records import NAMESAKE, ModelRecord

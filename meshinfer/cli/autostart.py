@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rich.text import Text
 
-from meshinfer.api.model_names import ModelNames
+from meshinfer.api.naming.model_names import ModelNames
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get

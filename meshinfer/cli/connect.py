@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
+from meshinfer.api.spec.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import login_key
 from meshinfer.cli.agent_lookup import agent_url, meant_model, model_capabilities, usable_context

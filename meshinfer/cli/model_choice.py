@@ -1,6 +1,6 @@
 """Resolves a full or partial model name for a command.
 
-A full name (`api/model_names.py`) always takes precedence over a partial match. Otherwise:
+A full name (`api/naming/model_names.py`) always takes precedence over a partial match. Otherwise:
 
     chat, load, show, …   a part selects among the mesh's models
     run, plan             also among those that can be pulled, if no model of the mesh has it
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from meshinfer.api.model_names import MeantModel, ModelNames, mesh_name, model_with_part
+from meshinfer.api.naming.model_names import MeantModel, ModelNames, mesh_name, model_with_part
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import (

@@ -43,7 +43,7 @@ from meshinfer.system.terminal import is_terminal
 from meshinfer.transport.home_lock import api_of
 
 if TYPE_CHECKING:
-    from meshinfer.api.model_names import MeantModel, ModelNames
+    from meshinfer.api.naming.model_names import MeantModel, ModelNames
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -363,7 +363,7 @@ def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
 
 def _model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelNames, MeantModel | None]:
     """The names that this home knows, and the model whose whole name `name` is. An alias prefers this node's form."""
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.model_choice import whole_model
 
     store = store_of(home)
@@ -378,7 +378,7 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
 
     With `unloads`, its idle instances on this machine are unloaded first.
     """
-    from meshinfer.api.model_names import MeantModel
+    from meshinfer.api.naming.model_names import MeantModel
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.disk import disk_errors

@@ -40,7 +40,7 @@ def create(
     api_key: ApiKeyOption = "",
 ) -> None:
     """Create a model from a Modelfile: a system prompt, a template and parameters on existing weights. Every laptop knows it."""
-    from meshinfer.api.model_names import own_name
+    from meshinfer.api.naming.model_names import own_name
     from meshinfer.api.ollama.options import clamping_notes
     from meshinfer.cli.autostart import is_home_agent, provide_agent, provide_model
     from meshinfer.models.modelfile import WEIGHTS_ONLY
@@ -82,7 +82,7 @@ def copy(
     model: ModelArgument, name: _NewName, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = ""
 ) -> None:
     """Give a model another name, such as one that a program insists on. This takes no space."""
-    from meshinfer.api.model_names import own_name
+    from meshinfer.api.naming.model_names import own_name
     from meshinfer.cli.autostart import provide_agent
 
     name, url = own_name(name), provide_agent(api, home, api_key)
@@ -93,7 +93,7 @@ def copy(
 
 def _read(file: str) -> tuple[Modelfile, Path]:
     """The checked Modelfile, and the folder in which its relative paths begin."""
-    from meshinfer.api.model_defaults import check_modelfile
+    from meshinfer.api.parameters.model_defaults import check_modelfile
     from meshinfer.models.modelfile import parse_modelfile
 
     if file == "-":

@@ -25,7 +25,7 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
     """
     if not names:
         return []
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.model_choice import meant_among
     from meshinfer.models.catalogue import ALL_KNOWN
     from meshinfer.models.record_files import read_records

@@ -134,7 +134,7 @@ def _from_mesh(
 
     An earlier copy is replaced if the mesh has a newer version. If it has none, the result is None too.
     """
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.model_choice import whole_model
     from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path

@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 from pydantic import ValidationError
 
-from meshinfer.api.model_names import own_name
-from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
+from meshinfer.api.naming.model_names import own_name
+from meshinfer.api.parameters.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.cli.agent_client import given, post, post_and_wait

@@ -230,7 +230,7 @@ def parse_item(field: str, text: str) -> str:
 
         return parse_model_name(text)
     if field in {"allow_origins", "allow_hosts"}:
-        from meshinfer.api.cors import parse_host, parse_origin
+        from meshinfer.api.security.cors import parse_host, parse_origin
 
         return parse_origin(text) if field == "allow_origins" else parse_host(text)
     return {"peers": _peer, "gpus": _gpu}.get(field, str)(text)

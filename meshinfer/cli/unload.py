@@ -42,7 +42,7 @@ def unload(
     verbose: VerboseOption = False,
 ) -> None:
     """Free a model's memory on all nodes. Its running responses end, its files stay."""
-    from meshinfer.api.model_names import ModelNames
+    from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.model_choice import meant_among, whole_model
     from meshinfer.models.catalogue import is_alias
 

@@ -167,7 +167,7 @@ class FirstModel:
 
 def print_sign_in_link(api_url: str, api_key: str) -> None:
     """Print the link that signs one browser in. It is not wrapped, so that it can be clicked."""
-    from meshinfer.api.sign_in import SignInCookies
+    from meshinfer.api.security.sign_in import SignInCookies
 
     link = f"{api_url}/#sign-in={SignInCookies(api_key).new_link()}"
     out.print(Text("Sign in to the page with one browser, within an hour:", style="dim"))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from meshinfer.api.generation import usual_context
-from meshinfer.api.model_names import MAX_NAME_CHARACTERS, mesh_name
+from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, mesh_name
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard

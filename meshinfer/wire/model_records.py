@@ -6,7 +6,7 @@
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but own models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
-    client-key a SHA-256    the key with this hash belongs to the client `label` (`api.client_keys`)
+    client-key a SHA-256    the key with this hash belongs to the client `label` (`api.security.client_keys`)
     namesake   a model id   on this node it means `model_id`; derived from the cards, and never stored
 
 Of two records with the same kind and key, the later one wins. A record without `model_id` and `label` is a tombstone.

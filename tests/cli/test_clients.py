@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.api.clients import CLIENTS
+from meshinfer.api.spec.clients import CLIENTS
 from meshinfer.cli.app import app
 from meshinfer.cli.coding_agents import CODING_AGENTS
 from meshinfer.cli.coding_setup.places import Served

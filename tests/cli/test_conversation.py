@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
+from meshinfer.api.parameters.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.cli.line_editor import PrivateHistory
 from meshinfer.cli.repl import PARAMETERS, Conversation
 from meshinfer.cli.streaming import Answer, Dials, Page

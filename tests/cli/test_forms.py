@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.api.model_names import ModelNames
+from meshinfer.api.naming.model_names import ModelNames
 from meshinfer.base.errors import NoRoom
 from meshinfer.cli import autostart, forms
 from meshinfer.cli.agent_lookup import store_of

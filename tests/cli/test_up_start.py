@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.api.sign_in import SignInCookies
+from meshinfer.api.security.sign_in import SignInCookies
 from meshinfer.cli.up_output import print_sign_in_link
 
 # Importing trio, the first slow library, fails. So all earlier output came before the slow imports.

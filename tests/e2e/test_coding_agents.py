@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.api.clients import output_limit
+from meshinfer.api.spec.clients import output_limit
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.cli.coding_agents import CODING_AGENTS
 from meshinfer_testing.real_agents.machines import needs_root

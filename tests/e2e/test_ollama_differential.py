@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.api.model_defaults import checked_parameters
+from meshinfer.api.parameters.model_defaults import checked_parameters
 from meshinfer.models.modelfile import parse_modelfile
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, local_mesh

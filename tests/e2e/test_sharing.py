@@ -19,7 +19,7 @@ from meshinfer.testing.agent_process import end
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, MeshKey, key_of
 from meshinfer.transport.shared_port import greet
-from tests.api.test_https import trusting, write_certificate
+from tests.api.http.test_https import trusting, write_certificate
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import (
     FRANCE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshinfer.api.model_names import ModelNames
+from meshinfer.api.naming.model_names import ModelNames
 from meshinfer.base.ids import ModelId
 from meshinfer.models.lineage import PUBLIC, lineage_at
 from meshinfer.models.versions import displaced_versions, namesake_records, versions_in

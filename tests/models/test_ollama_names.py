@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshinfer.api.model_names import mesh_name
+from meshinfer.api.naming.model_names import mesh_name
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import parse_model_name

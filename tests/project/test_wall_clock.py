@@ -14,13 +14,13 @@ import meshinfer
 
 MAY_READ_IT = {
     "api/app.py": "creation time of models, a field of the OpenAI API",
-    "api/conversation_dates.py": "chat templates that contain the date",
-    "api/sign_in.py": "end of a browser's session, which a suspended machine must not delay",
+    "api/prompting/conversation_dates.py": "chat templates that contain the date",
+    "api/security/sign_in.py": "end of a browser's session, which a suspended machine must not delay",
     "api/admin/events.py": "times that the page shows",
     "api/inference.py": "creation time of responses, a field of the OpenAI API",
     "api/admin/recent_warnings.py": "times that the page shows",
     "api/ollama/models.py": "time of unloading, a field of Ollama's API",
-    "api/tls.py": "a warning about an expired certificate",
+    "api/http/tls.py": "a warning about an expired certificate",
     "caches/storage.py": "age of a file; serials that differ from those of an earlier index",
     "caches/store.py": "age of a block, which outlives the agent",
     "cli/bench/measuring.py": "date of a measurement",

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from msgspec.inspect import type_info
 
-from meshinfer.api.sse import to_json
+from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.transport.probe_channel import Receipt, SendMe

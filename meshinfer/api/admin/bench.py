@@ -30,11 +30,11 @@ from meshinfer.api.dialect import (
     Usage,
 )
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.request_fields import Int, ModelName, model_id_of, without_nulls
+from meshinfer.api.http.sse import DONE, data_event, to_json
+from meshinfer.api.http.validation import validated
+from meshinfer.api.parameters.request_fields import Int, ModelName, model_id_of, without_nulls
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import BenchResult
-from meshinfer.api.sse import DONE, data_event, to_json
-from meshinfer.api.validation import validated
 from meshinfer.text.interface import TextSide
 
 MAX_PROMPT_TOKENS = 2**22

@@ -20,11 +20,11 @@ from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
-from meshinfer.api.model_lookup import look_up
-from meshinfer.api.request_fields import ModelName, Strict, node_named, without_nulls
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.validation import validated
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
+from meshinfer.api.naming.model_lookup import look_up
+from meshinfer.api.parameters.request_fields import ModelName, Strict, node_named, without_nulls
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json

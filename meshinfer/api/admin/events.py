@@ -30,13 +30,13 @@ from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
-from meshinfer.api.client_keys import ANONYMOUS, ClientKey, client_key_id, valid_keys
-from meshinfer.api.model_lookup import names_in
-from meshinfer.api.model_names import MeantModel, ModelNames
-from meshinfer.api.models import entry_to_json
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.sse import CONTENT_TYPE, data_event
+from meshinfer.api.naming.model_lookup import names_in
+from meshinfer.api.naming.model_names import MeantModel, ModelNames
+from meshinfer.api.naming.models import entry_to_json
+from meshinfer.api.security.client_keys import ANONYMOUS, ClientKey, client_key_id, valid_keys
 from meshinfer.api.spec.endpoints import EVENTS
-from meshinfer.api.sse import CONTENT_TYPE, data_event
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard

@@ -8,7 +8,7 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.backend import Backend
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.routing import Endpoints, route
 
 # Time limit for the readiness check. Load balancers usually wait 5 s.
 READY_SECONDS = 2.0

@@ -46,16 +46,16 @@ from meshinfer.api.admin.schemas import (
     TopologyAnswer,
 )
 from meshinfer.api.backend import Backend, MemberEntry
-from meshinfer.api.body import read_json_object
-from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
-from meshinfer.api.model_lookup import model_with_id
-from meshinfer.api.models import entry_to_json, facts_in_time
-from meshinfer.api.request_fields import ModelName, node_named, without_nulls
-from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.validation import as_parameter, validated, what_is
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import as_parameter, validated, what_is
+from meshinfer.api.naming.model_lookup import model_with_id
+from meshinfer.api.naming.models import entry_to_json, facts_in_time
+from meshinfer.api.parameters.request_fields import ModelName, node_named, without_nulls
+from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Refused, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import parse_bytes, parse_rate

@@ -11,10 +11,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import InvitationAnswer
-from meshinfer.api.auth import is_loopback
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import Forbidden
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.security.auth import is_loopback
 from meshinfer.config import Settings
 from meshinfer.transport.addresses import dialable_hosts, format_address
 from meshinfer.transport.invitation import format_invitation, inviting_addresses

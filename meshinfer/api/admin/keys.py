@@ -1,4 +1,4 @@
-"""Adds, lists and removes the keys of clients (`api.client_keys`)."""
+"""Adds, lists and removes the keys of clients (`api.security.client_keys`)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.admin.invitation import qr_rows
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
-from meshinfer.api.client_keys import ClientKey, new_key, valid_keys
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.request_fields import Strict, without_nulls
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.validation import validated
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
+from meshinfer.api.parameters.request_fields import Strict, without_nulls
+from meshinfer.api.security.client_keys import ClientKey, new_key, valid_keys
 from meshinfer.base.errors import NotFound, Refused
 from meshinfer.wire.model_records import MAX_LABEL_CHARACTERS, ModelRecord
 

@@ -11,11 +11,11 @@ from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.backend import Backend, MeshRoster
-from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.request_fields import Strict, without_nulls
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.validation import validated
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
+from meshinfer.api.parameters.request_fields import Strict, without_nulls
 from meshinfer.base.errors import NotFound, Refused
 from meshinfer.base.ids import ModelId, NodeId, nodes_named
 from meshinfer.wire.roster import RosterEntry

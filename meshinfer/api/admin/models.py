@@ -31,15 +31,15 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer, RemainingCopy
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, openai_body
-from meshinfer.api.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
-from meshinfer.api.model_names import MeantModel, ModelNames
-from meshinfer.api.request_fields import node_named
-from meshinfer.api.response import ProgressLines
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import ProgressLines
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import shown, what_is
+from meshinfer.api.naming.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
+from meshinfer.api.naming.model_names import MeantModel, ModelNames
+from meshinfer.api.parameters.request_fields import node_named
 from meshinfer.api.spec.endpoints import JSON, LINES
-from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import NotFound, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings

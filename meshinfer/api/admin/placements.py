@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.validation import as_parameter, what_is
+from meshinfer.api.http.validation import as_parameter, what_is
 from meshinfer.base.ids import parse_model_id
 from meshinfer.topology.placement import DIRECT, MAX_SEATS, ChannelKind, Offload, Placement, Seat, Strategy
 

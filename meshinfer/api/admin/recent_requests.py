@@ -11,7 +11,7 @@ from typing import Any, Literal
 import trio
 from starlette.requests import Request
 
-from meshinfer.api.client_keys import client_key_id
+from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting

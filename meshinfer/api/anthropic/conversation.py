@@ -10,11 +10,11 @@ import base64
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from meshinfer.api.billing_line import has_billing_line, without_billing_line
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import Content, attachment, joined, misplaced, unsupported, with_notes
-from meshinfer.api.request_fields import template_call, text_field
-from meshinfer.api.validation import shown, what_is
+from meshinfer.api.parameters.request_fields import template_call, text_field
+from meshinfer.api.prompting.billing_line import has_billing_line, without_billing_line
 from meshinfer.base.long_text import join_in_steps
 
 Block = Mapping[str, Any]

@@ -16,8 +16,10 @@ from meshinfer.api.anthropic.conversation import is_from_claude_code, template_m
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
 from meshinfer.api.anthropic.tools import ToolChoice, callable_tools, hosted_tool_warnings
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
-from meshinfer.api.field_rules import UnservedField, refuse_unserved, unserved_warnings
-from meshinfer.api.request_fields import (
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import validated
+from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, unserved_warnings
+from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
     CacheOptions,
     ModelName,
@@ -30,11 +32,9 @@ from meshinfer.api.request_fields import (
     refuse_misspelt,
     refuse_misspelt_inside,
 )
-from meshinfer.api.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
+from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import validated
 
 _REFUSED = (
     UnservedField("mcp_servers", "nodes do not connect to MCP servers"),

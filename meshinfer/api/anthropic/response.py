@@ -16,8 +16,8 @@ from meshinfer.api.anthropic.conversation import SIGNATURE, signature_with
 from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import AnswerEnd, Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import anthropic_body
-from meshinfer.api.request_fields import parsed_arguments
-from meshinfer.api.sse import to_json, typed_event
+from meshinfer.api.http.sse import to_json, typed_event
+from meshinfer.api.parameters.request_fields import parsed_arguments
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import ToolCall
 from meshinfer.text.interface import TextSide

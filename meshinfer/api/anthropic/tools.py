@@ -13,10 +13,10 @@ from typing import Any, Literal
 from meshinfer.api.anthropic.conversation import Block, blocks_of
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import left_out
-from meshinfer.api.request_fields import Tolerant
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import shown, what_is
+from meshinfer.api.parameters.request_fields import Tolerant
 
 # Anthropic's server tools. They are ignored if there are other tools, since a model can always do without them.
 _HOSTED = re.compile(r"(web_search|web_fetch|code_execution|tool_search_tool|advisor)_.*")

@@ -20,9 +20,11 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 from meshinfer.api.embeddings.job import MAX_INPUTS, Embedded, EmbeddingInput
 from meshinfer.api.embeddings.vectors import as_base64, object_with_list, sigmoid, vectors_of
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import validated, what_is
 from meshinfer.api.ollama.options import effective
 from meshinfer.api.ollama.request import parse_keep_alive
-from meshinfer.api.request_fields import (
+from meshinfer.api.parameters.request_fields import (
     Int,
     ModelName,
     TokenLimit,
@@ -33,8 +35,6 @@ from meshinfer.api.request_fields import (
     without_nulls,
 )
 from meshinfer.api.spec.endpoints import described
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import validated, what_is
 
 Writer = Callable[[Embedded, str, str], Iterator[bytes]]
 """Makes the JSON of a response in pieces, from the result, the model's name and the request's id."""

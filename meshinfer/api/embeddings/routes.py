@@ -17,15 +17,15 @@ from starlette.routing import Route
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
-from meshinfer.api.client_keys import client_key_id, needs_owner, require_share
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
 from meshinfer.api.errors import BadParameter, meshinfer_error_in, warning_headers
-from meshinfer.api.model_lookup import model_to_run
-from meshinfer.api.models import facts_in_time
-from meshinfer.api.response import cancel_when_client_leaves
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import cancel_when_client_leaves
+from meshinfer.api.naming.model_lookup import model_to_run
+from meshinfer.api.naming.models import facts_in_time
+from meshinfer.api.security.client_keys import client_key_id, needs_owner, require_share
 from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from meshinfer.api.embeddings.job import Embedded
-from meshinfer.api.sse import to_json
+from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import MeshinferError
 
 Vector = tuple[float, ...]

@@ -14,7 +14,7 @@ from itertools import groupby
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.validation import shown, what_is
+from meshinfer.api.http.validation import shown, what_is
 from meshinfer.base.long_text import join_in_steps
 
 IMAGE_TYPES = ("image_url", "input_image", "image")

@@ -17,18 +17,18 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.admin.models import delete_named, follow_pull, form_to_pull, model_name, model_to_pull
 from meshinfer.api.backend import Backend, ModelEntry
-from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.errors import ollama_body
-from meshinfer.api.model_defaults import stored_settings
-from meshinfer.api.model_lookup import look_up, name_keeper, names_in, up_to_date, usable_model
-from meshinfer.api.model_names import MeantModel, tagged_name
-from meshinfer.api.models import facts_in_time, found_entry, found_for, list_rank
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.naming.model_lookup import look_up, name_keeper, names_in, up_to_date, usable_model
+from meshinfer.api.naming.model_names import MeantModel, tagged_name
+from meshinfer.api.naming.models import facts_in_time, found_entry, found_for, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
-from meshinfer.api.request_fields import positive_limit
-from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.parameters.model_defaults import stored_settings
+from meshinfer.api.parameters.request_fields import positive_limit
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId, NodeId

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from meshinfer.api.request_fields import TokenLimit, Tolerant, stop_list
-from meshinfer.api.sampling_options import SamplingOptions
+from meshinfer.api.parameters.request_fields import TokenLimit, Tolerant, stop_list
+from meshinfer.api.parameters.sampling_options import SamplingOptions
 
 PENALTY_WINDOW = {"repeat_last_n": 64}
 """Ollama's default. Penalties over all of a long conversation would hit every common word."""

@@ -15,20 +15,20 @@ from starlette.responses import Response
 
 from meshinfer.api.admin.models import delete_named, form_to_pull, model_to_pull
 from meshinfer.api.backend import Backend
-from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter, ollama_body
-from meshinfer.api.model_defaults import check_modelfile, checked_parameters
-from meshinfer.api.model_lookup import known_model, model_to_run, name_keeper, names_in, taken
-from meshinfer.api.model_names import MeantModel, own_name
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import ProgressLines
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
+from meshinfer.api.naming.model_lookup import known_model, model_to_run, name_keeper, names_in, taken
+from meshinfer.api.naming.model_names import MeantModel, own_name
 from meshinfer.api.ollama.details import parameter_count
 from meshinfer.api.ollama.models import chat_templates, progress_line
 from meshinfer.api.ollama.options import clamping_notes
-from meshinfer.api.request_fields import MAX_MESSAGES, ModelName, Tolerant, refuse_misspelt, without_nulls
-from meshinfer.api.response import ProgressLines
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.sampling_options import supported_sampling
+from meshinfer.api.parameters.model_defaults import check_modelfile, checked_parameters
+from meshinfer.api.parameters.request_fields import MAX_MESSAGES, ModelName, Tolerant, refuse_misspelt, without_nulls
+from meshinfer.api.parameters.sampling_options import supported_sampling
 from meshinfer.api.spec.endpoints import JSON, LINES
-from meshinfer.api.validation import validated
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings

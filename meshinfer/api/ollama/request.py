@@ -19,13 +19,14 @@ from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.field_rules import UnservedField, refuse_unserved
+from meshinfer.api.http.large_json import to_json_in_steps
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import shown, validated
 from meshinfer.api.images.parts import Content, ImageSource, joined, left_out, misplaced, with_notes, without_images
-from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.ollama.options import Options, clamping_notes, with_penalty_window
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
-from meshinfer.api.prompts import plain_text
-from meshinfer.api.request_fields import (
+from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved
+from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
     CacheOptions,
     Int,
@@ -43,14 +44,13 @@ from meshinfer.api.request_fields import (
     with_parsed_messages,
     without_nulls,
 )
-from meshinfer.api.sampling_options import (
+from meshinfer.api.parameters.sampling_options import (
     REFUSED_UNLESS,
     is_sampling_option,
     supported_sampling,
     with_sampling,
 )
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import shown, validated
+from meshinfer.api.prompting.prompts import plain_text
 from meshinfer.models.modelfile import UNUSED_PARAMETERS
 from meshinfer.text.interface import BY_TEMPLATE
 

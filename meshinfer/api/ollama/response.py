@@ -25,6 +25,7 @@ from meshinfer.api.dialect import (
     token_logprob,
 )
 from meshinfer.api.errors import ollama_body
+from meshinfer.api.http.sse import to_json
 from meshinfer.api.ollama.request import (
     ChatBody,
     ContextWriter,
@@ -34,10 +35,9 @@ from meshinfer.api.ollama.request import (
     parse_generate,
 )
 from meshinfer.api.openai.tools import call_json
+from meshinfer.api.prompting.truncation import without_oldest
 from meshinfer.api.spec.endpoints import JSON, LINES, described
 from meshinfer.api.spec.generation_schemas import OllamaChat, OllamaText
-from meshinfer.api.sse import to_json
-from meshinfer.api.truncation import without_oldest
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide

@@ -28,6 +28,8 @@ from meshinfer.api.dialect import (
     token_logprob,
 )
 from meshinfer.api.errors import BadParameter
+from meshinfer.api.http.sse import comment, to_json
+from meshinfer.api.http.validation import shown, validated
 from meshinfer.api.images.parts import Content, UnreadablePart, attachment, is_image_part, joined, misplaced, with_notes
 from meshinfer.api.openai.request import OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
@@ -40,7 +42,7 @@ from meshinfer.api.openai.tools import (
     functions_of,
     tools_of,
 )
-from meshinfer.api.request_fields import (
+from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
     Int,
     TextContent,
@@ -57,11 +59,9 @@ from meshinfer.api.request_fields import (
     with_parsed_messages,
     without_nulls,
 )
-from meshinfer.api.sampling_options import first_budget
+from meshinfer.api.parameters.sampling_options import first_budget
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
-from meshinfer.api.sse import comment, to_json
-from meshinfer.api.validation import shown, validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import CallDelta

@@ -11,12 +11,12 @@ from pydantic import Field
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationInput, RequestFacts, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import shown, validated
 from meshinfer.api.openai.request import Int, OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import TextCompletion
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import shown, validated
 from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import LOWEST_LOGPROB
 from meshinfer.wire.requests import Generated

@@ -14,7 +14,9 @@ from pydantic import Field
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.request_fields import (
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import what_is
+from meshinfer.api.parameters.request_fields import (
     CacheOptions,
     Int,
     ModelName,
@@ -25,7 +27,7 @@ from meshinfer.api.request_fields import (
     model_id_of,
     without_nulls,
 )
-from meshinfer.api.sampling_options import (
+from meshinfer.api.parameters.sampling_options import (
     IGNORED_DETAILS,
     REFUSED_UNLESS,
     SYNONYMS,
@@ -33,8 +35,6 @@ from meshinfer.api.sampling_options import (
     supported_sampling,
     with_sampling,
 )
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import what_is
 
 # OpenAI's limit. Each choice is a separate session.
 MAX_CHOICES = 128

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from meshinfer.api.dialect import Dialect, Usage
+from meshinfer.api.http.sse import DONE, data_event
 from meshinfer.api.openai.request import OpenAiBody
-from meshinfer.api.sse import DONE, data_event
 from meshinfer.wire.requests import Waiting
 
 

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.validation import shown
+from meshinfer.api.http.validation import shown
 from meshinfer.base.ids import digest_hex
 from meshinfer.text.completion import ToolCall
 

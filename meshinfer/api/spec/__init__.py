@@ -1,1 +1,1 @@
-"""The OpenAPI document of the HTTP API."""
+"""What describes the API to clients: the OpenAPI document, and the settings of client programs. Read `openapi` first."""

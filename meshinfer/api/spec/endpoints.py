@@ -31,7 +31,7 @@ class Description:
     others: Mapping[int, Any] = field(default_factory=dict[int, Any])
     """The JSON of responses with another status that are not errors in the protocol's format."""
     for_clients: bool = False
-    """Whether a client's key may use it, for another program's route. Ours are in `api.access`."""
+    """Whether a client's key may use it, for another program's route. Ours are in `api.security.access`."""
 
 
 def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:

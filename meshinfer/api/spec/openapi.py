@@ -30,11 +30,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 import meshinfer
-from meshinfer.api.access import ApiRole, required_role
-from meshinfer.api.protocols import KEY_HEADERS, PROTOCOLS, protocol_of
-from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.http.protocols import KEY_HEADERS, PROTOCOLS, protocol_of
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.security.access import ApiRole, required_role
 from meshinfer.api.spec.endpoints import JSON, Description, description_of
-from meshinfer.api.sse import to_json
 from meshinfer.base.threads import parse_python
 
 REFERENCE = "#/components/schemas/"

@@ -21,7 +21,7 @@ function escaped(value, language) {
   return language === "sh" ? value.replaceAll("'", "'\\''") : JSON.stringify(value).slice(1, -1);
 }
 
-/** A template of `api/clients.py` with the values of this node. */
+/** A template of `api/spec/clients.py` with the values of this node. */
 const fill = (template, values, language = "settings") =>
   template.replace(/\{(address|model|key|context|output)\}/g, (_, name) => escaped(String(values[name]), language));
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from meshinfer.api.clients import (
+from meshinfer.api.spec.clients import (
     CLAUDE_ALIASES,
     CLAUDE_MODEL_VARIABLES,
     CLAUDE_SETTINGS,

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from meshinfer.api.clients import AGENT_TIMEOUT_MS
+from meshinfer.api.spec.clients import AGENT_TIMEOUT_MS
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.coding_setup.places import (
     ARGUMENTS,

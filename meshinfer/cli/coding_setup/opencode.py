@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshinfer.api.clients import OPENCODE_TIMEOUTS, output_limit
+from meshinfer.api.spec.clients import OPENCODE_TIMEOUTS, output_limit
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.coding_setup.places import (
     ARGUMENTS,

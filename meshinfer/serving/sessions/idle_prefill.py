@@ -1,4 +1,4 @@
-"""Prefills the next turn of a chat while its user reads (`api.next_turn` predicts the prompt).
+"""Prefills the next turn of a chat while its user reads (`api.prompting.next_turn` predicts the prompt).
 
 This is no request. It uses only the instance that gave the response, as it is, so nothing is placed, grown or repaired.
 The chunks that it has computed stay in the prefix cache when it stops.

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from meshinfer.api.sign_in import SignInCookies
+from meshinfer.api.security.sign_in import SignInCookies
 from meshinfer.base.units import MIB
 from meshinfer.models.catalogue import SMOLLM2_ID
 from meshinfer.models.store import ModelStore

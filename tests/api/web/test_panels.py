@@ -16,7 +16,7 @@ from playwright.sync_api import Route, expect
 
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import MemberEntry, ModelEntry
-from meshinfer.api.sign_in import SignInCookies
+from meshinfer.api.security.sign_in import SignInCookies
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB

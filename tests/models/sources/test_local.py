@@ -20,7 +20,7 @@ from huggingface_hub import constants
 from jinja2 import Environment
 from typer.testing import CliRunner
 
-from meshinfer.api.model_defaults import stored_settings
+from meshinfer.api.parameters.model_defaults import stored_settings
 from meshinfer.base.errors import BadInput, CorruptModel, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app

@@ -17,9 +17,9 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.api.dialect import GenerationInput, Tools
-from meshinfer.api.prompts import tokenised_prompts
-from meshinfer.api.request_fields import reasoning_arguments
-from meshinfer.api.thinking_budget import budget_of
+from meshinfer.api.parameters.request_fields import reasoning_arguments
+from meshinfer.api.parameters.thinking_budget import budget_of
+from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.text.completion import TextAnswer

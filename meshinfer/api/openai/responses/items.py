@@ -24,8 +24,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from meshinfer.api.billing_line import with_ended_line
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import (
     Content,
     UnreadablePart,
@@ -38,8 +38,8 @@ from meshinfer.api.images.parts import (
 )
 from meshinfer.api.openai.responses.store import unknown_item
 from meshinfer.api.openai.responses.tools import offered_tools, shown_name
-from meshinfer.api.request_fields import parsed_arguments, template_call, text_field
-from meshinfer.api.validation import shown, what_is
+from meshinfer.api.parameters.request_fields import parsed_arguments, template_call, text_field
+from meshinfer.api.prompting.billing_line import with_ended_line
 
 Item = Mapping[str, Any]
 

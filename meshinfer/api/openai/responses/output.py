@@ -19,9 +19,9 @@ from typing import Any
 from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import error_fields, openai_body
+from meshinfer.api.http.sse import to_json, typed_event
 from meshinfer.api.openai.responses.items import packed_summary
 from meshinfer.api.openai.responses.tools import Offered, OpenCall
-from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import CallDelta

@@ -14,19 +14,22 @@ from pydantic import Field, WithJsonSchema
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from meshinfer.api.client_keys import client_key_id
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.field_rules import UnservedField, refuse_unserved, unserved_warnings
+from meshinfer.api.http.large_json import to_json_in_steps
+from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.http.validation import validated
 from meshinfer.api.images.parts import left_out, sources_in
-from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
 from meshinfer.api.openai.responses.output import ResponsesDialect
 from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
 from meshinfer.api.openai.responses.tools import callable_tools, hosted_tool_warnings, offered_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
-from meshinfer.api.request_fields import (
+from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, unserved_warnings
+from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
     CacheOptions,
     ModelName,
@@ -40,13 +43,10 @@ from meshinfer.api.request_fields import (
     refuse_misspelt_inside,
     without_nulls,
 )
-from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.routing import Endpoints, route
-from meshinfer.api.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
+from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
+from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
-from meshinfer.api.sse import to_json
-from meshinfer.api.validation import validated
 
 MAX_METADATA_BYTES = 16 * 1024
 """OpenAI allows 16 pairs of up to 576 characters. Each event about the whole response repeats them."""

@@ -22,10 +22,10 @@ from typing import Any, Literal
 
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.validation import shown, validated, what_is
 from meshinfer.api.images.parts import left_out
 from meshinfer.api.openai.tools import MAX_TOOLS, FunctionDefinition, chosen
-from meshinfer.api.request_fields import parsed_arguments, without_nulls
-from meshinfer.api.validation import shown, validated, what_is
+from meshinfer.api.parameters.request_fields import parsed_arguments, without_nulls
 from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.parser import CallDelta, ToolCall
 

@@ -8,7 +8,7 @@ import pytest
 
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.images.parts import ImageSource
-from meshinfer.api.prompts import tokenised_prompts
+from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder

@@ -1,0 +1,1 @@
+"""HTTP itself: connections, routes, request bodies and streamed responses. Read `response` first."""

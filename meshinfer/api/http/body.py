@@ -1,0 +1,94 @@
+"""Reads JSON request bodies, with limits for size, time and nesting."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from typing import Any
+
+import trio
+from pydantic_core import from_json
+from starlette.requests import ClientDisconnect, Request
+
+from meshinfer.api.errors import BodyTooLarge, setting_remedy
+from meshinfer.api.http.large_json import TooManyValues, parse_in_steps
+from meshinfer.api.http.validation import shown
+from meshinfer.base.decoding import wide_encoding
+from meshinfer.base.errors import BadInput, DeadlineExceeded
+from meshinfer.base.units import format_bytes
+
+READ_SECONDS = 60.0
+# A body gets more time while it arrives faster than this: photos take minutes on a slow uplink of 5 Mbit/s.
+_SLOWEST_BYTES_PER_SECOND = 500_000
+
+# If the connection is closed while the client is still sending, it gets a reset instead of the response. So the rest of
+# a body that is too large is read and discarded for this long.
+DRAIN_SECONDS = 10.0
+
+# Larger bodies are parsed in a thread, and so are those with more values: 10,000 take the event loop 1 to 2 ms.
+SMALL_BYTES = 256 * 1024
+FEW_VALUES = 10_000
+# One at a time, because each such thread delays the event loop by a few milliseconds.
+_large_bodies = trio.CapacityLimiter(1)
+
+# Surrogates, escaped or as bytes. Only `parse_in_steps` replaces lone surrogates.
+_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]")
+
+
+async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]:
+    """Read the JSON object in the body.
+
+    Raises:
+        BodyTooLarge: it is larger than `limit_bytes`.
+        BadInput: it is not JSON, nested more than 200 levels deep, or not an object.
+        DeadlineExceeded: the client did not send it in time.
+    """
+    data = await _read(request, limit_bytes)
+    if data.startswith(codecs.BOM_UTF8):  # editors on Windows begin a file with it
+        del data[: len(codecs.BOM_UTF8)]
+    try:
+        if wide := wide_encoding(bytes(data[:64])):  # as PowerShell writes files
+            data = await trio.to_thread.run_sync(_as_utf8, data, wide, limiter=_large_bodies)
+        if len(data) > SMALL_BYTES or data.count(b",") > FEW_VALUES or _SURROGATE.search(data):
+            value = await trio.to_thread.run_sync(parse_in_steps, data, limiter=_large_bodies)
+        else:
+            # Unlike the standard library, this limits the depth and rejects NaN.
+            value = from_json(data, allow_inf_nan=False)
+    except TooManyValues as error:
+        raise BadInput(f"the body has {error}", do="send a smaller request") from error
+    except ValueError as error:
+        raise BadInput(f"the body is not valid JSON: {error}", expected="a JSON object in UTF-8") from error
+    if not isinstance(value, dict):
+        raise BadInput(f"the body is {shown(value)}", expected="a JSON object")
+    return value
+
+
+def _as_utf8(data: bytearray, codec: str) -> bytes:
+    return data.decode(codec, "replace").encode()
+
+
+async def _read(request: Request, limit_bytes: int) -> bytearray:
+    data, too_large = bytearray(), False
+    try:
+        with trio.fail_after(READ_SECONDS) as scope:
+            async for chunk in request.stream():
+                if too_large:
+                    continue
+                data += chunk
+                scope.deadline += len(chunk) / _SLOWEST_BYTES_PER_SECOND
+                if len(data) > limit_bytes:
+                    too_large = True
+                    data.clear()
+                    scope.deadline = min(scope.deadline, trio.current_time() + DRAIN_SECONDS)
+    except ClientDisconnect:
+        raise BadInput("the client disconnected before the body was complete") from None
+    except trio.TooSlowError:
+        if not too_large:
+            raise DeadlineExceeded(f"the body was not complete after {READ_SECONDS:.0f} s") from None
+    if too_large:
+        raise BodyTooLarge(
+            f"the body has more than {format_bytes(limit_bytes)}",
+            expected=f"at most {limit_bytes} bytes",
+            do=f"send a shorter conversation or smaller images, or {setting_remedy('api_body_limit_bytes', 'SIZE')}",
+        )
+    return data

@@ -1,0 +1,139 @@
+"""Declares routes, normalises request paths, and lists the available routes if none matches.
+
+Base URLs are typed by hand and joined to paths by clients, so the same route is asked for in several spellings:
+
+| asked for                                              | served as              |
+|--------------------------------------------------------|------------------------|
+| `/v1/chat/completions/`, `//v1/chat/completions`       | `/v1/chat/completions` |
+| `/v1/v1/chat/completions`, since both had the `/v1`    | `/v1/chat/completions` |
+| `/chat/completions`, since neither had it              | `/v1/chat/completions` |
+| `/v1/api/chat`, `/api/api/chat`                        | `/api/chat`            |
+| `/v1/tokenize`, since the base URL had the `/v1`       | `/tokenize`            |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Match, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshinfer.api.errors import MethodNotAllowed, headers_of, status_of
+from meshinfer.api.http.protocols import error_body
+from meshinfer.api.http.sse import to_json
+from meshinfer.api.spec.endpoints import JSON, described
+from meshinfer.base.errors import MeshinferError, NotFound
+
+_Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
+
+_WITHOUT_VERSION = frozenset(
+    ("/chat/completions", "/completions", "/messages", "/messages/count_tokens", "/responses", "/embeddings", "/rerank")
+)
+
+
+_PREFIXES = frozenset(("v1", "api"))
+
+
+def route(method: str, *paths: str, **facts: Any) -> Callable[[_Endpoint], _Endpoint]:
+    """Decorate a method of `Endpoints` that serves these paths. `facts` are the fields of its `Description`."""
+
+    def mark(endpoint: _Endpoint) -> _Endpoint:
+        endpoint.__dict__["served"] = [(method, path) for path in paths]
+        return described(**facts)(endpoint)
+
+    return mark
+
+
+class Endpoints:
+    """A group of endpoints."""
+
+    def routes(self) -> list[Route]:
+        """The routes of the methods with `@route`, in the order of their definition. The first one that matches wins."""
+        return [
+            Route(path, getattr(self, name), methods=[method])
+            for owner in reversed(type(self).__mro__)
+            for name, member in vars(owner).items()
+            for method, path in getattr(member, "served", ())
+        ]
+
+
+class Paths:
+    """ASGI middleware that corrects the path of a request."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            scope = {**scope, "path": corrected(scope["path"])}
+        await self._app(scope, receive, send)
+
+
+def corrected(path: str) -> str:
+    """The path without extra slashes, and with exactly one `/v1` or `/api`."""
+    if path == "*":  # `OPTIONS *` asks about the whole server
+        return "/"
+    parts = [part for part in path.split("/") if part]
+    while len(parts) > 1 and _PREFIXES.issuperset(parts[:2]):
+        parts.pop(0)
+    clean = "/" + "/".join(parts)
+    if clean in ("/v1/tokenize", "/v1/detokenize", "/v1/v2/rerank"):
+        return clean.removeprefix("/v1")
+    if clean in ("/reranking", "/v1/reranking"):  # llama.cpp's other names
+        return "/v1/rerank"
+    return f"/v1{clean}" if clean in _WITHOUT_VERSION else clean
+
+
+def error_response(path: str, error: MeshinferError, status: int | None = None) -> Response:
+    """The response for an error, in the format of the protocol that `path` belongs to."""
+    return Response(to_json(error_body(path, error)), status or status_of(error), headers_of(error), JSON)
+
+
+_OLLAMA_ONLY = {
+    "blobs": ("takes no uploads of files", "run `meshinfer create NAME -f Modelfile` on the laptop that has them"),
+    **dict.fromkeys(
+        ("push", "me", "signout", "user"),
+        ("has no account at ollama.com", "unset OLLAMA_HOST for that; `meshinfer invite` shares models with a laptop"),
+    ),
+}
+"""Cause and remedy for the routes below `/api` that the command `ollama` calls, and that are not served."""
+
+
+def not_found(request: Request, error: HTTPException) -> NotFound:
+    """The error for a path without a route."""
+    if refusal := _OLLAMA_ONLY.get(request.url.path.removeprefix("/api/").partition("/")[0]):
+        return NotFound(f"this is meshinfer, which {refusal[0]}", do=refusal[1])
+    routes = [route for route in request.app.routes if isinstance(route, Route)]
+    known = [f"{method} {route.path}" for route in routes for method in _methods([route]) if method != "HEAD"]
+    base = str(request.base_url)[:256].rstrip("/")
+    return NotFound(
+        f"{request.method} {request.url.path[:128]}: {error.detail}",
+        expected=f"one of {', '.join(known)}".replace(":path}", "}"),
+        do=f"give clients of Anthropic and Ollama the base URL {base}, and OpenAI's {base}/v1",
+    )
+
+
+def wrong_method(request: Request) -> tuple[MethodNotAllowed | None, str]:
+    """The error for a path that has no such method, and the value of the `Allow` header.
+
+    There is no error for OPTIONS, which only asks for that header. It gets no CORS headers (see `auth`).
+    """
+    # Starlette's own header only has the methods of the path's first route. A path may have one route per method.
+    matching = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
+    allowed = ", ".join(_methods(matching))
+    if request.method == "OPTIONS":
+        return None, allowed
+    what = f"{request.url.path[:128]} has no method {request.method[:16]}"
+    return MethodNotAllowed(what, expected=allowed), allowed
+
+
+def options_response(allowed: str) -> Response:
+    return Response(status_code=204, headers={"allow": f"{allowed}, OPTIONS"})
+
+
+def _methods(routes: Iterable[Route]) -> list[str]:
+    return sorted({method for route in routes for method in route.methods or ()})

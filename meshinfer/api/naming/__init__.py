@@ -1,0 +1,1 @@
+"""Which model a name means, and under which names models are listed. Read `model_names` first."""

@@ -1,0 +1,165 @@
+"""Resolves the model names of all routes: `model_names`, with this node's view of the mesh and of other programs' stores."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+
+import trio
+
+from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
+from meshinfer.api.parameters.request_fields import model_id_of
+from meshinfer.api.security.client_keys import needs_owner
+from meshinfer.base.errors import Refused
+from meshinfer.base.ids import ModelId
+from meshinfer.base.polling import wait_until
+from meshinfer.models.ollama_names import is_of_ollama
+from meshinfer.models.sources.other_stores import FoundModel, find_model, installed_models, judged
+from meshinfer.models.versions import displaced_versions, namesake_records
+
+_searching = trio.CapacityLimiter(1)
+"""One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
+_ANNOUNCE_SECONDS = 10.0
+"""How long to wait until this node announces a model that it has stored. It polls every 2 s."""
+_COMPARE_SECONDS = 2.0
+"""The most that a laptop which does not reply delays the comparison of its model with this one's."""
+_listing = trio.CapacityLimiter(1)
+_HEADERS_SECONDS = 3.0
+"""How long a list waits for the headers of other programs' models, which are read once. The others are listed unchecked."""
+
+
+def names_in(backend: Backend, more: Iterable[ModelId] = ()) -> ModelNames:
+    """The names of the mesh's models, and of `more` that a route knows."""
+    namesakes = namesake_records(backend.topology().nodes, backend.node_id, backend.registry.found_namesakes)
+    return ModelNames([*nameable_models(backend), *more], [*backend.registry.records, *namesakes])
+
+
+async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel | None:
+    """The model of this name in the mesh or in another program's store. Nothing is stored.
+
+    Raises:
+        UnknownModel: it can mean several models.
+        Refused: it means a model of this node that has to be renamed, and that fails.
+    """
+    if len(name) > MAX_NAME_CHARACTERS:
+        return None
+    more = tuple(more)
+    with trio.CancelScope() as renaming:
+        while (meant := await _meant_here(backend, name, more)) and _is_displaced(backend, meant.model_id):
+            renaming.deadline = min(renaming.deadline, trio.current_time() + _ANNOUNCE_SECONDS)
+            await trio.sleep(0.1)
+        return meant
+    raise Refused(
+        f"another laptop has a different {name}, and this one cannot be renamed yet", do="see the agent's log"
+    )
+
+
+async def model_with_id(backend: Backend, text: str) -> MeantModel | None:
+    """As `known_model`, for routes that take ids: these mean the same model on every node."""
+    return await known_model(backend, names_in(backend).name_of_id(text))
+
+
+async def _meant_here(backend: Backend, name: str, more: tuple[ModelId, ...]) -> MeantModel | None:
+    """A name of this laptop's Ollama means its model, unless another laptop offers the very same."""
+    meant = await _resolved(names_in(backend, more), name)
+    if meant is None or meant.own or meant.found or not is_of_ollama(meant.model_id):
+        return meant
+    if meant.model_id not in {*more, *(each.model_id for each in backend.models())}:  # its laptop is away
+        found = await _find(meant.model_id)
+        return replace(meant, found=found) if found and not found.problem else meant
+    with trio.move_on_after(_COMPARE_SECONDS):
+        await backend.registry.compare_found()
+    return await _resolved(names_in(backend, more), name)
+
+
+async def found_to_list(backend: Backend) -> dict[str, FoundModel]:
+    """The usable models that only Ollama or LM Studio holds, on this machine, by the names that mean them. Reads no weights."""
+    found: list[FoundModel] = []
+
+    def search() -> None:
+        found.extend(installed_models())
+        for at, model in enumerate(found):
+            if names.id_here(model.model_id) not in held:
+                found[at] = judged(model)
+
+    names, held = names_in(backend), {each.model_id for each in backend.models()}
+    with trio.move_on_after(_HEADERS_SECONDS):
+        await trio.to_thread.run_sync(search, abandon_on_cancel=True, limiter=_listing)
+    listed: dict[str, FoundModel] = {}
+    for model in tuple(found):
+        if not model.problem and (model_id := names.id_here(model.model_id)) not in held:
+            is_taken = (meant := names.exact(model.name)) and (meant.own or meant.model_id != model_id)
+            listed[model_id if is_taken else plain_name(model.name)] = replace(model, model_id=model_id)
+    return listed
+
+
+async def _resolved(names: ModelNames, name: str) -> MeantModel | None:
+    if not (meant := names.exact(name)):
+        meant = names.resolve(name, await _find(name))
+    if meant and not (meant.own or meant.found) and meant.model_id not in names.held:  # a namesake in another program
+        return replace(meant, found=await _find(meant.model_id))
+    return meant
+
+
+async def _find(name: str) -> FoundModel | None:
+    async with _searching:
+        return await trio.to_thread.run_sync(find_model, name)
+
+
+def _is_displaced(backend: Backend, model_id: ModelId) -> bool:
+    versions = displaced_versions(backend.topology().nodes, backend.node_id, backend.registry.deletions)
+    return any(each.model_id == model_id for each in versions)
+
+
+async def look_up(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel:
+    """As `known_model`. Any other name stands for its model in the catalogue or on the hub.
+
+    Raises:
+        UnknownModel: it is not a name, or can mean several models.
+    """
+    return await known_model(backend, name, more) or MeantModel(model_id_of(name))
+
+
+async def usable_model(backend: Backend, name: str) -> MeantModel:
+    """As `look_up`, and raises UnknownModel for a model whose name or weights were deleted."""
+    meant = await known_model(backend, name)
+    names_in(backend).require_usable(name, meant)
+    return meant or MeantModel(model_id_of(name))
+
+
+async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -> MeantModel:
+    """As `usable_model`. A model that only another program holds is stored, without a download, which raises as a pull does."""
+    return await taken(backend, await usable_model(backend, name), may_store=may_store)
+
+
+async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
+    """Wait until a model that was taken from another program matches its source there. Stores no new model."""
+    is_followed = not meant.found and await backend.wait_until_current(meant.model_id)
+    if is_followed and meant.model_id not in nameable_models(backend):  # removed there, but a third program may hold it
+        found = await trio.to_thread.run_sync(find_model, meant.model_id)
+        return replace(meant, found=found if found and found.model_id == meant.model_id else None)
+    return meant
+
+
+async def taken(backend: Backend, meant: MeantModel, *, may_store: bool = True) -> MeantModel:
+    """As `up_to_date`, and store the model if only another program holds it. Without `may_store`, that raises Forbidden."""
+    if found := (await up_to_date(backend, meant)).found:
+        if not may_store:
+            raise needs_owner(f"add {found.model_id} to the mesh")
+        keep_name = name_keeper(backend, found.name)
+        await backend.take(found.model_id)
+        await keep_name(found.model_id)
+        with trio.move_on_after(_ANNOUNCE_SECONDS):
+            await wait_until(lambda: any(each.model_id == found.model_id for each in backend.models()), 0.1)
+    return replace(meant, found=None)
+
+
+def name_keeper(backend: Backend, name: str) -> Callable[[ModelId], Awaitable[None]]:
+    """Call this before the pull of `name`, and its result afterwards. Lists then have the model under that name."""
+    held = nameable_models(backend)
+
+    async def keep(model_id: ModelId) -> None:
+        await backend.registry.put(ModelNames(held, names_in(backend).records).after_pull(name, model_id))
+
+    return keep

@@ -1,0 +1,223 @@
+"""Lists the models of the mesh, in a format for the clients of both OpenAI and Anthropic, and with more details."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import trio
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
+from meshinfer.api.backend import Backend, ModelEntry, nameable_models
+from meshinfer.api.embeddings.tasks import card_capabilities
+from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.naming.model_lookup import found_to_list, names_in, usable_model
+from meshinfer.api.naming.model_names import ModelNames
+from meshinfer.api.parameters.model_defaults import stored_settings
+from meshinfer.api.security.client_keys import client_key_id
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.models.catalogue import KNOWN, companions_among, not_in_mesh, suggested_model
+from meshinfer.models.sources.other_stores import FoundModel
+from meshinfer.wire.model_records import ModelSettings
+
+_Key = TypeVar("_Key")
+_Fact = TypeVar("_Fact")
+
+CARD_SECONDS = 2.0
+"""How long a list waits for the cards of models on other nodes."""
+
+# The field names of OpenRouter, vLLM and Anthropic.
+_CONTEXT_FIELDS = ("context_length", "max_model_len", "max_input_tokens")
+
+
+async def facts_in_time(get: Callable[[_Key], Awaitable[_Fact]], model_ids: Iterable[_Key]) -> dict[_Key, _Fact]:
+    """What `get` returns for each model. Broken and unreachable models are left out: a list is useful without them."""
+    found: dict[_Key, _Fact] = {}
+
+    async def get_one(model_id: _Key) -> None:
+        with suppress(MeshinferError):
+            found[model_id] = await get(model_id)
+
+    with trio.move_on_after(CARD_SECONDS):
+        async with trio.open_nursery() as nursery:
+            for model_id in model_ids:
+                nursery.start_soon(get_one, model_id)
+    return found
+
+
+def list_rank(capabilities: Sequence[str]) -> int:
+    """Clients start with the first model of a list. So chat models come first, and known embedders last."""
+    return 0 if "completion" in capabilities else 2 if capabilities else 1
+
+
+async def found_for(request: Request, backend: Backend) -> Mapping[str, FoundModel]:
+    """The models of other programs that a list shows. A client with its own key may not add them to the mesh."""
+    return {} if client_key_id(request) else await found_to_list(backend)
+
+
+def found_entry(model: FoundModel) -> ModelEntry:
+    """A model that only another program holds. Its digest stands in until the first use."""
+    digest = digest_hex(f"{model.model_id} {model.size_bytes}".encode(), length_bytes=32)
+    return ModelEntry(model.model_id, digest, model.size_bytes, (), "")
+
+
+@dataclass(frozen=True, slots=True)
+class _Facts:
+    """What follows from a model's card. Empty if that did not arrive in time."""
+
+    context_tokens: int | None = None
+    capabilities: Sequence[str] = ()
+
+
+class ModelsApi(Endpoints):
+    """GET /v1/models, /v1/models/{id} and /models."""
+
+    def __init__(self, backend: Backend, started: int) -> None:
+        """`started` is Unix time in seconds. It is used as `created`, because the models' dates are unknown."""
+        self._backend = backend
+        self._started = started
+
+    @route("GET", "/v1/models", answer=ModelsAnswer)
+    async def _list(self, request: Request) -> Response:
+        """The models of the mesh and of this laptop's Ollama and LM Studio, for clients of OpenAI and Anthropic."""
+        held, names = self._backend.models(), names_in(self._backend)
+        facts, found = await self._facts(held), await found_for(request, self._backend)
+        return await json_made_in_thread(lambda: self._page(held, facts, names, found))
+
+    @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
+    async def _one(self, request: Request) -> Response:
+        """A model of the mesh."""
+        name = request.path_params["model_id"]
+        meant = await usable_model(self._backend, name)
+        if meant.found:
+            entry = found_entry(meant.found)
+            await self._backend.model_card(entry.model_id)  # the first time, it takes longer than a list waits
+            model = self._public(name, entry, (await self._facts([entry]))[entry.model_id], meant.found.program)
+            return JSONResponse(model)
+        if meant.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:
+            await self._backend.model_card(meant.model_id)  # waits briefly for its absent node, or names it
+        held = self._backend.models()
+        entry = next((each for each in held if each.model_id == meant.model_id), None)
+        if entry is None:
+            raise not_in_mesh(meant.model_id, (each.model_id for each in held))
+        is_listed = name in names_in(self._backend).listed(entry.model_id)
+        model = self._public(name if is_listed else meant.name, entry, (await self._facts([entry]))[entry.model_id])
+        stored = await facts_in_time(self._stored_settings, [entry.model_id])
+        if parameters := meant.settings.over(stored.get(entry.model_id, ModelSettings())).options:
+            model["meshinfer"]["parameters"] = parameters
+        if recipe := meant.settings.recipe:
+            model["meshinfer"] |= {"template": recipe[0], "renderer": recipe[1]}
+            model["meshinfer"]["weights_only"] = meant.settings.is_weights_only
+        return JSONResponse(model)
+
+    async def _stored_settings(self, model_id: ModelId) -> ModelSettings:
+        return await trio.to_thread.run_sync(stored_settings, await self._backend.text_directory(model_id))
+
+    @route("GET", "/models", answer=CatalogueAnswer)
+    async def _catalogue(self, request: Request) -> Response:
+        """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
+        await self._backend.registry.reread()  # `meshinfer pull` asks for this list after it has written a name
+        held, names = self._backend.models(), names_in(self._backend)
+        facts, found = await self._facts(held), await found_for(request, self._backend)
+        away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
+        suggested = {} if held else {"suggested": suggested_model(self._backend.topology().nodes)}
+        transfers = [
+            {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
+            for card in self._backend.topology().nodes
+            for transfer in card.transfers
+        ]
+        return await json_made_in_thread(
+            lambda: {
+                "models": [_listed(entry, facts[entry.model_id]) for entry in held],
+                "names": [
+                    {"kind": each.kind, "key": each.key, "model_id": each.model_id, "at_ms": each.at_ms}
+                    for each in names.records
+                ],
+                "transfers": transfers,
+                **({"away": away} if away else {}),
+                "known": [asdict(model) for model in KNOWN],
+                **suggested,
+                # OpenAI's list is for clients with a base URL that lacks the `/v1`.
+                **self._page(held, facts, names, found),
+            }
+        )
+
+    async def _facts(self, held: Sequence[ModelEntry]) -> dict[ModelId, _Facts]:
+        async def get(model_id: ModelId) -> _Facts:
+            card = await self._backend.model_card(model_id)
+            return _Facts(await self._backend.usable_context(model_id), card_capabilities(card))
+
+        model_ids = [entry.model_id for entry in held]
+        return dict.fromkeys(model_ids, _Facts()) | await facts_in_time(get, model_ids)
+
+    def _page(
+        self,
+        held: Sequence[ModelEntry],
+        facts: Mapping[ModelId, _Facts],
+        names: ModelNames,
+        found: Mapping[str, FoundModel],
+    ) -> dict[str, Any]:
+        by_name: dict[str, dict[str, Any]] = {}
+        later = companions_among(facts)
+        for entry in sorted(held, key=lambda it: (list_rank(facts[it.model_id].capabilities), it.model_id in later)):
+            # Released programs look for the id.
+            ids = [] if names.is_unlisted(entry.model_id) else [names.name_of_id(entry.model_id)]
+            for name in (*names.listed(entry.model_id), *ids):
+                by_name[name] = self._public(name, entry, facts[entry.model_id])
+        for name, model in found.items():
+            known = _Facts(capabilities=[model.capability] if model.capability else [])
+            by_name.setdefault(name, self._public(name, found_entry(model), known, model.program))
+        data = sorted(by_name.values(), key=lambda each: list_rank(each["meshinfer"]["capabilities"]))
+        ends = {"first_id": data[0]["id"] if data else None, "last_id": data[-1]["id"] if data else None}
+        return {"object": "list", "data": data, "has_more": False, **ends}
+
+    def _public(self, name: str, entry: ModelEntry, facts: _Facts, program: str = "") -> dict[str, Any]:
+        """`program`: the one that holds the model, if the mesh does not."""
+        # Clients keep or ignore unknown fields, so the fields of both protocols can stand side by side.
+        about = {key: value for key, value in entry_to_json(entry).items() if key != "model_id"}
+        return {
+            "id": name,
+            "root": entry.model_id,
+            "object": "model",
+            "created": self._started,
+            "owned_by": "meshinfer",
+            "type": "model",
+            "display_name": name,
+            "created_at": datetime.fromtimestamp(self._started, UTC).isoformat(),
+            "lifecycle": "active",
+            **(dict.fromkeys(_CONTEXT_FIELDS, facts.context_tokens) if facts.context_tokens is not None else {}),
+            **(_modalities(facts.capabilities) if facts.capabilities else {}),
+            "meshinfer": {**about, "capabilities": facts.capabilities, **({"program": program} if program else {})},
+        }
+
+
+def _modalities(capabilities: Sequence[str]) -> dict[str, Any]:
+    """Whether a model takes images, in the fields of OpenRouter and Anthropic."""
+    takes_images = "vision" in capabilities
+    return {
+        "architecture": {"input_modalities": ["text", "image"] if takes_images else ["text"]},
+        "capabilities": {"image_input": {"supported": takes_images}},
+    }
+
+
+def _listed(entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
+    return {**entry_to_json(entry), "context_length": facts.context_tokens, "capabilities": facts.capabilities}
+
+
+def entry_to_json(entry: ModelEntry) -> dict[str, Any]:
+    """A model and the nodes that have its files. `instance_state` is empty if it has no instance."""
+    return {
+        "model_id": entry.model_id,
+        "digest": entry.digest,
+        "file_bytes": entry.file_bytes,
+        "node_ids": list(entry.node_ids),
+        "instance_state": entry.instance_state,
+        "part_bytes": entry.part_bytes,
+    }

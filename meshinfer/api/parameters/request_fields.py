@@ -1,0 +1,276 @@
+"""Types and conversions of request bodies that every protocol uses. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import Annotated, Any
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
+from pydantic_core import PydanticCustomError
+
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.http.large_json import parse_in_steps
+from meshinfer.api.http.validation import shown, what_is
+from meshinfer.api.prompting.billing_line import with_ended_line
+from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.ids import ModelId, NodeId, nodes_named
+from meshinfer.base.long_text import encode_in_steps, join_in_steps
+from meshinfer.models.catalogue import parse_model_name
+from meshinfer.topology.graph import Topology
+
+# OpenAI allows 4 stop strings, other servers up to 32.
+MAX_STOPS = 32
+# The longest conversations of agents have a few thousand.
+MAX_MESSAGES = 10_000
+
+# The protocols' scales of reasoning efforts, in the three values that templates know.
+_EFFORTS: Mapping[str, str] = {
+    "none": "low",
+    "minimal": "low",
+    "low": "low",
+    "medium": "medium",
+    "high": "high",
+    "xhigh": "high",
+    "max": "high",
+}
+
+
+class Strict(BaseModel):
+    """An object of a request body. Unknown fields are errors."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, frozen=True, hide_input_in_errors=True, allow_inf_nan=False)
+
+
+class Tolerant(BaseModel):
+    """An object of a request body in a protocol that gets new fields without a new version. Unknown ones are ignored."""
+
+    model_config = ConfigDict(extra="ignore", strict=True, frozen=True, hide_input_in_errors=True, allow_inf_nan=False)
+
+
+class CacheOptions(BaseModel):
+    """The fields of every protocol that keep a request's KV cache off all disks. `allows_storing` reads them."""
+
+    prompt_cache_retention: Any = None
+    """`in_memory`, or any other value than `24h`, keeps the KV cache off all disks, like `Cache-Control: no-store`."""
+    cache_prompt: Any = None
+    """`false` does the same."""
+
+
+def allows_storing(body: Mapping[str, Any], cache_control: Iterable[str]) -> bool:
+    """Whether a request with this body and these `Cache-Control` headers allows its KV cache on disks.
+
+    OpenAI's `store: false` is about stored responses. Coding agents always send it, and need the cache most.
+    """
+    directives = {directive.strip().lower() for header in cache_control for directive in header.split(",")}
+    is_retained = body.get("prompt_cache_retention") in (None, "24h")  # a misspelt `in_memory` must not be stored
+    return is_retained and body.get("cache_prompt") is not False and "no-store" not in directives
+
+
+def _whole(number: Any) -> Any:
+    """Some languages write every number with a decimal point."""
+    return int(number) if isinstance(number, float) and number.is_integer() else number
+
+
+ModelName = Annotated[str, Field(min_length=1, max_length=256)]
+Int = Annotated[int, BeforeValidator(_whole)]
+
+TokenLimit = Annotated[Int, Field(gt=-(2**31), lt=2**31)]
+"""Negative numbers stand for "no limit"."""
+
+
+def positive_limit(tokens: int | None) -> int | None:
+    """Clients send -1 for "no limit" and 0 for "not set"."""
+    return tokens if tokens is not None and tokens > 0 else None
+
+
+def stop_list(stop: Any) -> Any:
+    """A list without empty texts, which some clients send for "none"."""
+    stops = [stop] if isinstance(stop, str) else stop
+    return [each for each in stops if each != ""] if isinstance(stops, list) else stops
+
+
+_StopList = Annotated[list[Annotated[str, Field(min_length=1, max_length=1000)]], Field(max_length=MAX_STOPS)]
+StopStrings = Annotated[_StopList, BeforeValidator(stop_list, json_schema_input_type=_StopList | str)]
+
+
+def without_nulls(value: Mapping[str, Any]) -> dict[str, Any]:
+    """`value` without null fields, because null means absent."""
+    return {key: item for key, item in value.items() if item is not None}
+
+
+def with_parsed_messages(given: dict[str, Any], parse: Callable[[int, Any], Any]) -> dict[str, Any]:
+    """`given` with `parse(index, message)` for each of its `messages`: one by one, so that other threads run in between."""
+    messages = given.get("messages")
+    if not isinstance(messages, list):
+        return given
+    if len(messages) > MAX_MESSAGES:
+        raise BadParameter("messages", f"'messages' has {len(messages)} entries", expected=f"at most {MAX_MESSAGES}")
+    return {**given, "messages": [parse(index, message) for index, message in enumerate(messages)]}
+
+
+def refuse_misspelt(
+    given: Mapping[str, Any], known: Collection[str], inside: str = "", foreign: Mapping[str, str] | None = None
+) -> None:
+    """For objects whose unknown fields are ignored: reject those that look like a misspelling of a known one.
+    `foreign` has other protocols' names for known fields. They are rejected, too.
+
+    Raises:
+        UnsupportedParameter: `given` has such a field.
+    """
+    for name in given:
+        if name not in known and (near := (foreign or {}).get(name) or _nearest(name[:64], tuple(known))):
+            path = f"{inside}.{name[:64]}" if inside else name[:64]
+            raise UnsupportedParameter(path, f"unknown parameter '{path}'", expected=f"perhaps '{near}'")
+
+
+def refuse_misspelt_inside(given: Mapping[str, Any], **objects: type[BaseModel]) -> None:
+    """As `refuse_misspelt`, for the objects in these fields. Some clients also pass on their own camelCase options."""
+    for name, model in objects.items():
+        if isinstance(inner := given.get(name), Mapping):
+            refuse_misspelt(dict.fromkeys(filter(str.islower, inner)), model.model_fields, name)
+
+
+def refuse_misplaced(given: Mapping[str, Any], names: Iterable[str], instead: str) -> None:
+    """Raises UnsupportedParameter if the input is in one of these fields of other routes, and not in the field `instead`."""
+    for name in filter(given.get, names):
+        raise UnsupportedParameter(name, f"this route does not read '{name}'", do=f"send it in '{instead}'")
+
+
+@lru_cache(maxsize=1024)  # a conversation may have the same unknown fields in thousands of messages
+def _nearest(name: str, known: tuple[str, ...]) -> str | None:
+    """The known field that `name` misspells. 0.85 is above the similarity of distinct names such as `min_p` and `top_p`."""
+    return next(iter(get_close_matches(name, known, n=1, cutoff=0.85)), None)
+
+
+def model_id_of(name: str, held: Collection[str] = ()) -> ModelId:
+    """The id of a model by the name that a client sends.
+
+    Raises:
+        UnknownModel: this is not a valid model name.
+    """
+    try:
+        return parse_model_name(name, held)
+    except BadInput as error:
+        do = "GET /v1/models lists all models, as does `meshinfer list`"
+        raise UnknownModel(error.what, expected=error.expected, do=do) from None
+
+
+def also_accepting(
+    ignored: Collection[str], fixed: Mapping[str, tuple[Any, ...]], other_names: Mapping[str, str]
+) -> ConfigDict:
+    """For objects whose parser drops or renames some fields first: the schema has them, too. `fixed` has the only values of
+    some.
+    """
+
+    def add(schema: dict[str, Any]) -> None:
+        schema["properties"] |= {other: schema["properties"][name] for other, name in other_names.items()}
+        schema["properties"] |= {name: {"description": "Ignored."} for name in sorted(ignored)}
+        schema["properties"] |= {name: {"enum": values} for name, values in fixed.items() if values}
+
+    return ConfigDict(json_schema_extra=add)
+
+
+_PART_FIELDS = {
+    "type": {"type": "string"},
+    "text": {"type": "string"},
+    "image_url": {
+        "description": "Of OpenAI's type `image_url`: an object with a data URL in `url`, and optionally `detail`."
+    },
+    "source": {"description": "Of Anthropic's type `image`: an object with base64 in `data`."},
+}
+_PART = {"type": "object", "required": ["type"], "properties": _PART_FIELDS}
+TextContent = Annotated[Any, WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": _PART}]})]
+"""Text, or a list of parts. Only for descriptions: the parts are checked when they are converted."""
+
+
+_THOUGHTS = ("thinking", "redacted_thinking", "reasoning")
+"""Parts that some clients store with a response. Chat templates leave out the reasoning of earlier turns as well."""
+_TEXTS = ("text", "refusal", "input_text", "output_text")
+
+
+def is_attachment(part: Any) -> bool:
+    """Whether a part of a content has a type that `join_parts` does not take."""
+    return isinstance(part, dict) and isinstance(kind := part.get("type"), str) and kind not in _TEXTS + _THOUGHTS
+
+
+def join_parts(content: Any) -> Any:
+    """Join content that is given in parts. For pydantic's BeforeValidator."""
+    if not isinstance(content, list):
+        return content
+    texts: list[str] = []
+    for index, part in enumerate(content):
+        kind = part.get("type") if isinstance(part, dict) else None
+        if kind in _THOUGHTS:
+            continue
+        name = "refusal" if kind == "refusal" else "text"
+        is_text = kind in _TEXTS
+        text = part.get(name) if isinstance(part, dict) and is_text else None
+        if not isinstance(text, str):
+            is_other = isinstance(kind, str) and not is_text
+            what = f"has part {index} of type {shown(kind)}" if is_other else f"has part {index} without text"
+            raise PydanticCustomError("part", "{what}", {"what": what})
+        texts.append(with_ended_line(text))
+    return join_in_steps(texts)
+
+
+def engine_top_p(top_p: float | None) -> float | None:
+    """For clients, 0 means that only the likeliest token remains; for engines it means "off"."""
+    return None if top_p is None else max(top_p, 1e-6)
+
+
+def text_field(given: Mapping[str, Any], name: str, path: str) -> str:
+    """The text `name` of the object at `path`.
+
+    Raises:
+        BadParameter: it is missing, or not a string.
+    """
+    value = given.get(name)
+    if not isinstance(value, str):
+        raise BadParameter(f"{path}.{name}", what_is(f"{path}.{name}", value), expected="text")
+    return value
+
+
+def parsed_arguments(text: str) -> Any:
+    """The arguments of a tool call, because chat templates convert them to JSON. Invalid JSON stays a string."""
+    try:
+        return parse_in_steps(encode_in_steps(text))
+    except ValueError:
+        return text
+
+
+def template_call(call_id: str, name: str, arguments: Any) -> dict[str, Any]:
+    """An entry of `tool_calls` in a message for the chat template."""
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[str, Any]:
+    """The variables by which chat templates switch reasoning. Models without such a switch ignore them.
+
+    Args:
+        thinks: whether the model reasons before it responds; None: as `effort` says.
+        effort: from `none` to `max`; None: the model's own.
+    """
+    thinks = effort != "none" if thinks is None and effort is not None else thinks
+    # gpt-oss reads the first, Qwen and GLM the second, DeepSeek and Granite the third.
+    arguments: dict[str, Any] = {} if effort is None else {"reasoning_effort": _EFFORTS[effort]}
+    return arguments if thinks is None else {**arguments, "enable_thinking": thinks, "thinking": thinks}
+
+
+def node_named(topology: Topology, text: str, param: str) -> NodeId:
+    """The live node with this id, name or end of an id.
+
+    Raises:
+        BadParameter: there is none, or several have this name.
+    """
+    matches = nodes_named(text, {card.node_id: card.name for card in topology.nodes})
+    if len(matches) != 1:
+        what = f"no live node is called {text[:128]!r}" if not matches else f"{len(matches)} nodes are called {text!r}"
+        raise BadParameter(
+            param,
+            what,
+            expected="a node id, or a name that only one node has",
+            do="`meshinfer status` and GET /topology list them",
+        )
+    return matches[0]

@@ -1,0 +1,117 @@
+"""Predicts how the prompt of a chat's next turn begins, so that it can be prefilled while the user reads. Pure.
+
+Many templates write a finished turn differently from how the model generated it. gpt-oss's and Gemma 4's drop the reasoning of
+a whole run of tool calls. So the conversation is rendered with its response and with two different next messages, and
+their common prefix is what any next turn begins with. `serving.sessions.idle_prefill` computes it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from meshinfer.api.dialect import AnswerEnd, GenerationInput
+from meshinfer.api.parameters.request_fields import parsed_arguments, template_call
+from meshinfer.api.prompting.prompts import Prompt
+from meshinfer.base.ids import NodeId
+from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.text.completion import TextDelta
+from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.parser import ToolCall
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest
+
+LEAST_TOKENS = 32
+"""Fewer missing tokens are left to the next request. Raising it delays that request's first token."""
+_PROBES = ("A", "z")
+
+Message = Mapping[str, Any]
+
+
+def has_next_turn(ask: GenerationInput) -> bool:
+    """Whether `ask` is a turn of a chat with one response, after which its model stays loaded."""
+    is_chat = bool(ask.messages) and not (ask.prompts or ask.exact_prompt or ask.is_raw) and ask.plain_prompt is None
+    continues = is_chat and ask.continues_last and ask.messages[-1]["role"] == "assistant"
+    return is_chat and not continues and ask.choices == 1 and not ask.unload and ask.keep_alive_seconds != 0
+
+
+@dataclass
+class NextTurn:
+    """Collects a response, and predicts the prompt that follows it.
+
+    Args:
+        ask: the request as it was rendered, with its date.
+        tokenise: renders another request in the same way.
+        needs_snapshots: the model's KV cache cannot be truncated.
+    """
+
+    ask: GenerationInput
+    model: TextSide
+    tokenise: Callable[[GenerationInput], Sequence[Prompt]]
+    needs_snapshots: bool
+    _token_ids: list[int] = field(default_factory=list[int])
+    _texts: list[str] = field(default_factory=list[str])
+    _thoughts: list[str] = field(default_factory=list[str])
+    _calls: list[ToolCall] = field(default_factory=list[ToolCall])
+
+    def push(self, event: Generated | Finished, delta: TextDelta) -> None:
+        """Take an event of the session, and what the client gets for it."""
+        if isinstance(event, Generated):
+            self._token_ids.append(event.token_id)
+        self._texts.append(delta.text)
+        self._thoughts.append(delta.reasoning)
+        self._calls += delta.tool_calls
+
+    def prefill(self, answered: GenerateRequest, end: AnswerEnd, node_ids: tuple[NodeId, ...]) -> IdlePrefill | None:
+        """What to prefill after the response has ended."""
+        if end == "malformed_call":
+            return None
+        return IdlePrefill(answered, node_ids, lambda: self.predict(answered), self.ask.keep_alive_seconds or math.inf)
+
+    def predict(self, answered: GenerateRequest) -> GenerateRequest | None:
+        """`answered` with the start of the next prompt; None if the prefix cache has nearly all of it. Call this in a thread."""
+        asks = (replace(self.ask, messages=each, answer_format=None) for each in self._conversations())
+        first, *others = (self.tokenise(ask)[0] for ask in asks)
+        prefix = first.token_ids[: min(_common_length(first.token_ids, each.token_ids) for each in others)]
+        if len(prefix) - self._cached_tokens(answered, prefix) < LEAST_TOKENS:
+            return None
+        digests = {each.digest for each in answered.image_files}
+        if any(each.start >= len(prefix) or each.digest not in digests for each in first.images):
+            return None  # a template or a truncation has moved it
+        return replace(answered, prompt_ids=prefix, outline=self.model.outline(prefix), images=first.images)
+
+    def _conversations(self) -> Iterator[tuple[Message, ...]]:
+        """Possible next conversations, which differ in all that is not known yet."""
+        response: dict[str, Any] = {"role": "assistant", "content": "".join(self._texts)}
+        calls = {f"next{index}": call for index, call in enumerate(self._calls)}
+        if calls:
+            made = (template_call(key, call.name, parsed_arguments(call.arguments)) for key, call in calls.items())
+            response["tool_calls"] = [*made]
+        thought = "".join(self._thoughts)
+        returns = _returns_reasoning(self.ask.messages, has_calls=bool(calls)) if thought else False
+        for probe, has_thought in zip(_PROBES, (True, False) if returns is None else (returns, returns), strict=True):
+            results = [{"role": "tool", "tool_call_id": key, "content": probe} for key in calls]
+            returned = {**response, "reasoning_content": thought} if has_thought else response
+            yield (*self.ask.messages, returned, *(results or [{"role": "user", "content": probe}]))
+
+    def _cached_tokens(self, answered: GenerateRequest, prefix: tuple[int, ...]) -> int:
+        """How much of `prefix` the response has left in the prefix cache."""
+        computed = (*answered.prompt_ids, *self._token_ids[:-1])
+        common = _common_length(computed, prefix)
+        if common == len(computed) or not self.needs_snapshots:
+            return common
+        outline = answered.outline
+        snapshots = 0, outline.system_end, outline.question_end, *outline.turns[-1:], len(answered.prompt_ids) - 1
+        return max(each for each in snapshots if each <= common)
+
+
+def _returns_reasoning(messages: Sequence[Message], *, has_calls: bool) -> bool | None:
+    """Whether this client sends reasoning back; None if that is not known yet. Some do so only with tool calls."""
+    alike = [each for each in messages if each["role"] == "assistant" and bool(each.get("tool_calls")) == has_calls]
+    return any(each.get("reasoning_content") for each in alike) if alike else None
+
+
+def _common_length(one: Sequence[int], other: Sequence[int]) -> int:
+    differing = (index for index, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
+    return next(differing, min(len(one), len(other)))

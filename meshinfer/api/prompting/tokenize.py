@@ -1,0 +1,171 @@
+"""POST /tokenize and /detokenize. Bodies and responses have the fields of both llama.cpp and vLLM."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, NotRequired, TypeVar
+
+import trio
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.backend import Backend
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.generation import MOST_COUNTED_TOKENS
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
+from meshinfer.api.images.parts import sources_in
+from meshinfer.api.naming.model_lookup import up_to_date, usable_model
+from meshinfer.api.naming.model_names import MeantModel
+from meshinfer.api.naming.models import facts_in_time
+from meshinfer.api.openai.chat import parse_chat, to_ask
+from meshinfer.api.parameters.model_defaults import configured_text, given_parameters, with_defaults
+from meshinfer.api.parameters.request_fields import Int, Tolerant, refuse_misspelt, without_nulls
+from meshinfer.api.prompting.prompts import tokenised_prompts
+from meshinfer.base.ids import ModelId
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import companions_among
+from meshinfer.text.interface import TextSide
+from meshinfer.text.library import TextLibrary
+from meshinfer.wire.model_records import ModelSettings
+
+
+class _Body(Tolerant):
+    model: Annotated[str, Field(max_length=256)] = ""
+    """May be left out if the mesh has one language model, or one is loaded."""
+
+
+class _TokenizeBody(_Body):
+    """One of `content` (llama.cpp), `prompt` and `messages` (vLLM)."""
+
+    content: str | None = None
+    add_special: bool = False
+    parse_special: bool = True
+    with_pieces: bool = False
+    prompt: str | None = None
+    add_special_tokens: bool = True
+    return_token_strs: bool = False
+    messages: list[Any] | None = None
+    tools: list[Any] | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+    continue_final_message: bool = False
+    add_generation_prompt: bool = True
+
+
+class _DetokenizeBody(_Body):
+    tokens: Annotated[list[Annotated[Int, Field(ge=0)]], Field(fail_fast=True)]
+
+
+class _Piece(TypedDict):
+    id: int
+    piece: str | list[int]
+
+
+class _Tokens(TypedDict):
+    tokens: list[int] | list[_Piece]
+    count: int
+    max_model_len: int
+    token_strs: NotRequired[list[str]]
+
+
+class _Text(TypedDict):
+    content: str
+    prompt: str
+
+
+_Parsed = TypeVar("_Parsed", bound=_Body)
+
+
+class TokenisingApi(Endpoints):
+    """Converts between text and tokens. The model need not be loaded."""
+
+    def __init__(self, backend: Backend, settings: Settings, library: TextLibrary) -> None:
+        self._backend, self._settings, self._library = backend, settings, library
+
+    @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
+    async def _tokenize(self, request: Request) -> Response:
+        """The tokens of a text or a conversation."""
+        body, meant, _ = await self._read(request, _TokenizeBody)
+        model_id, directory = meant.model_id, await self._backend.text_directory(meant.model_id)
+        model, own = await configured_text(self._library, directory, meant.settings)
+        context = await self._backend.usable_context(model_id)
+        token_ids = await trio.to_thread.run_sync(_token_ids, body, model_id, model, own, abandon_on_cancel=True)
+
+        def answer() -> dict[str, Any]:
+            tokens = [_piece(token_id, model) for token_id in token_ids] if body.with_pieces else token_ids
+            texts = {"token_strs": [model.token_text(each)[0] for each in token_ids]} if body.return_token_strs else {}
+            return {"tokens": tokens, "count": len(token_ids), "max_model_len": context, **texts}
+
+        return await json_made_in_thread(answer)
+
+    @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text)
+    async def _detokenize(self, request: Request) -> Response:
+        """The text of tokens, with special tokens by name."""
+        body, meant, model = await self._read(request, _DetokenizeBody)
+        vocab_size = (await self._backend.model_card(meant.model_id)).vocab_size
+        if (highest := max(body.tokens, default=0)) >= vocab_size:
+            raise BadParameter("tokens", f"'tokens' has token {highest}", expected=f"token ids below {vocab_size}")
+        return await json_made_in_thread(lambda: dict.fromkeys(("content", "prompt"), _text(body.tokens, model)))
+
+    async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, MeantModel, TextSide]:
+        given = await read_json_object(request, self._settings.api_body_limit_bytes)
+        body = await trio.to_thread.run_sync(_parse, given, kind)
+        meant = await up_to_date(
+            self._backend, await usable_model(self._backend, body.model or await self._only_model())
+        )
+        return body, meant, await self._library.get(await self._backend.text_directory(meant.model_id))
+
+    async def _only_model(self) -> ModelId:
+        """llama.cpp serves one model, so its clients name none."""
+        held = self._backend.models()
+        cards = await facts_in_time(self._backend.model_card, (entry.model_id for entry in held))
+        embedders = {model_id for model_id, card in cards.items() if card.embedder}
+        held = [entry for entry in held if entry.model_id not in embedders] or held
+        companions = companions_among([entry.model_id for entry in held])
+        candidates = [it for it in held if it.instance_state] or [it for it in held if it.model_id not in companions]
+        if len(candidates) != 1:
+            raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")
+        return candidates[0].model_id
+
+
+def _parse(body: Mapping[str, Any], kind: type[_Parsed]) -> _Parsed:
+    given = without_nulls(body)
+    refuse_misspelt(given, kind.model_fields)
+    return validated(kind, given)
+
+
+def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide, own: ModelSettings) -> tuple[int, ...]:
+    if sum(source is not None for source in (body.content, body.prompt, body.messages)) != 1:
+        raise BadParameter("content", "the body needs exactly one of 'content', 'prompt' and 'messages'")
+    if body.messages is None:
+        return model.encode_text(
+            body.content or body.prompt or "",
+            most_tokens=MOST_COUNTED_TOKENS,
+            add_special=body.add_special if body.prompt is None else body.add_special_tokens,
+            parse_special=body.parse_special,
+        )
+    if not (body.add_generation_prompt or body.continue_final_message):
+        name = "add_generation_prompt"
+        raise UnsupportedParameter(name, f"'{name}': false is not supported", do="leave it out")
+    fields = {name: getattr(body, name) for name in ("messages", "tools", "chat_template_kwargs")}
+    ask = to_ask(parse_chat({**fields, "model": model_id, "continue_final_message": body.continue_final_message}))
+    if image := next(sources_in(ask.messages), None):
+        what = f"'{image.param}' is an image, which has no token ids"
+        raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
+    ask = with_defaults(ask, own, given_parameters(fields))
+    return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS, cache_salt=None)[0].token_ids
+
+
+def _piece(token_id: int, model: TextSide) -> _Piece:
+    """A token with its text, or with its bytes if they are only a part of a character."""
+    text, data = model.token_text(token_id)
+    return {"id": token_id, "piece": list(data) if data and text.encode() != data else text}
+
+
+def _text(token_ids: list[int], model: TextSide) -> str:
+    detokeniser = model.detokeniser()
+    return "".join([model.special_name(each) or detokeniser.push(each) for each in token_ids]) + detokeniser.flush()

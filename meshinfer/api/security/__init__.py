@@ -1,0 +1,1 @@
+"""Who may use the API: keys, sign-in, roles and CORS. Read `auth` first."""

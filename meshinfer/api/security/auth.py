@@ -1,0 +1,327 @@
+"""Checks whether a client may use the API, before anything else handles the request.
+
+The first row that applies gives the role of a request. `access` has the routes of each role.
+
+| the request                                                               | role                    |
+|---------------------------------------------------------------------------|-------------------------|
+| has the owner's key: as Bearer or Basic, in `KEY_HEADERS`, or as a cookie | owner                   |
+| has a client's key (`client_keys`), in the same ways                      | guest                   |
+| has a removed or mistyped client's key, or the node requires a key        | stranger                |
+| was not forwarded by a proxy                                              | owner                   |
+| was forwarded, and `api_without_key` is set                               | guest, as `ANONYMOUS`   |
+| was forwarded for an allowed host, and the mesh has no clients' keys      | guest, as `ANONYMOUS`   |
+| was forwarded                                                             | stranger                |
+
+Any web page can make its visitor's browser send requests to `http://127.0.0.1:52415`. There are three defences:
+
+- CORS headers are only sent to origins that the operator allowed (`cors`), so that other pages cannot read
+  responses.
+- Requests with the `Origin` of another site are rejected, because forms can send requests without CORS.
+- On loopback, the `Host` header must name this machine or be allowed by the operator. Otherwise a page could point its
+  own domain to 127.0.0.1 (DNS rebinding) and have the same origin.
+
+A request with the right key in a header passes all three: no page can make a browser add it. A browser does add the cookie,
+so that only counts for this machine's own addresses and for the one at which the browser signed in (`sign_in`).
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import ipaddress
+import logging
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from meshinfer.api.errors import Forbidden, NotAllowed
+from meshinfer.api.http.protocols import KEY_HEADERS
+from meshinfer.api.http.routing import error_response
+from meshinfer.api.page import PREFIX
+from meshinfer.api.security.access import ACCESS, ApiRole, missing_key
+from meshinfer.api.security.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, hash_of, valid_keys
+from meshinfer.api.security.cors import (
+    AllowedOrigins,
+    forwarded,
+    has_proxy_headers,
+    host_name,
+    is_preflight,
+    option_for,
+    own_origins,
+    parse_host,
+)
+from meshinfer.api.security.sign_in import SignInCookies
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.config import Settings
+from meshinfer.serving.model_files.registry import ModelRegistry
+from meshinfer.wire.model_records import CLIENT_KEY
+
+_log = logging.getLogger("meshinfer.http")
+
+OPEN_PATHS = frozenset(
+    name.split()[1] for name, role in ACCESS.items() if role is ApiRole.STRANGER and PREFIX not in name
+)
+MOST_TOLD = 20
+"""Maximum number of rejections to log. Any web page can cause them, with any name."""
+
+_KEY_START = re.compile(rf"(?<![\w-]){KEY_PREFIX}|^[0-9a-f]{{41,47}}$", re.IGNORECASE)
+"""The second form is a key that was copied without its start. No common hash or token has such a length."""
+_KEY_DIGITS = re.compile(r"[0-9a-f]{48}")
+# The names of this machine in Docker, Podman, Lima, OrbStack and QEMU.
+_LOCAL_ALIAS = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|.+\.localhost|10\.0\.2\.2")
+
+
+@dataclass(frozen=True, slots=True)
+class _Caller:
+    role: ApiRole
+    key_id: str
+    """Empty only for the owner."""
+
+
+_OWNER = _Caller(ApiRole.OWNER, "")
+_STRANGER = _Caller(ApiRole.STRANGER, ANONYMOUS)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether `host`, a name or an address, always means this machine."""
+    if host.lower() == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def require_key(settings: Settings) -> None:
+    """Check that an API which other machines can reach has a key.
+
+    Raises:
+        BadInput: it has none, and `api_without_key` is not set.
+    """
+    if not (settings.api_key or settings.api_without_key or is_loopback(settings.api_host)):
+        raise BadInput(
+            f"the HTTP API on {settings.api_host} has no key",
+            expected="an API key, because other machines can reach it",
+            do="set one with --api-key or MESHINFER_API_KEY, use 127.0.0.1, or allow everyone with --api-without-key",
+        )
+
+
+class Guard:
+    """ASGI middleware that assigns request ids and rejects clients that may not use the API."""
+
+    def __init__(
+        self, app: ASGIApp, settings: Settings, new_request_id: Callable[[], str], registry: ModelRegistry | None = None
+    ) -> None:
+        """`registry` has the keys of clients.
+
+        Raises:
+            BadInput: the API needs a key (see `require_key`), or an allowed origin or host is invalid.
+        """
+        require_key(settings)
+        self._registry = registry or ModelRegistry()
+        self._app = app
+        self._loopback = is_loopback(settings.api_host)
+        self._key = settings.api_key.encode()
+        self._needs_key = bool(self._key) and not settings.api_without_key
+        self._admits_all = settings.api_without_key
+        self._origins = AllowedOrigins(settings.allow_origins)
+        self._hosts = frozenset(map(parse_host, settings.allow_hosts))
+        self._cookies = SignInCookies(settings.api_key)
+        self._new_request_id = new_request_id
+        self._logged: set[str] = set()
+        """The rejections that were already logged."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            return await self._app(scope, receive, send)
+        request_id = self._new_request_id()
+        request = Headers(scope=scope)
+        caller = self._by_key(request) or self._by_cookie(request) or self._without_credential(request)
+        # A copy, because the requests of one connection share the state.
+        scope["state"] = {
+            **scope.get("state", {}),
+            "request_id": request_id,
+            "client_key_id": caller.key_id,
+            "role": caller.role,
+        }
+        method = scope.get("method", "")
+        # A preflight never has the key. An app with a wrong key may read that it is wrong.
+        any_origin = bool(self._key) and (is_preflight(method, request) or self._is_judged_by_key(request))
+        extra = {
+            "x-request-id": request_id,
+            "request-id": request_id,  # Anthropic's clients read this one
+            "x-content-type-options": "nosniff",
+            **self._origins.cors_headers(request, any_origin=any_origin),
+        }
+        if scope["path"] == "/" and not self._needs_key and self._by_cookie(request) is _STRANGER:
+            # An owner who has tried a guest's link has no key to type after that one is removed.
+            extra["set-cookie"] = f"{self._cookies.cookie_name}=; Max-Age=0; Path=/"
+
+        async def send_with_id(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(extra)
+            await send(message)
+
+        preflight = self._origins.preflight_headers(method, request, any_origin=any_origin)
+        if preflight is not None and (any_origin or self._wrong_host(request) is None):
+            return await Response(status_code=204, headers=preflight)(scope, receive, send_with_id)
+        error = self.objection(request, scope["path"])
+        if error is None:
+            return await self._app(scope, receive, send_with_id)
+        if isinstance(error, Forbidden):
+            self._log_once(str(error))
+        return await error_response(scope["path"], error)(scope, receive, send_with_id)
+
+    def objection(self, headers: Headers, path: str) -> MeshinferError | None:
+        """The error for a request that is rejected; None if it is allowed."""
+        by_key = self._by_key(headers)
+        if by_key and by_key is not _STRANGER:
+            return self._wrong_origin(headers) if _may_be_replayed(headers) else None
+        caller = by_key or self._by_cookie(headers) or self._without_credential(headers)
+        if by_key and not is_open(path):
+            return missing_key()
+        if not self._needs_key:
+            error = self._wrong_host(headers) or self._wrong_origin(headers)
+            if error or caller is not _STRANGER or is_open(path):
+                return error
+            return _no_key_behind_proxy() if self._is_forwarded(headers) else missing_key()
+        if is_open(path):  # under any name, because a proxy may serve the form for the key
+            return None if _is_same_origin(headers) else self._wrong_origin(headers)
+        if caller is _STRANGER:
+            lacks_only_key = _offered_keys(headers) or _is_same_origin(headers)
+            return missing_key() if lacks_only_key else self._wrong_origin(headers) or missing_key()
+        host, origin = host_name(headers.get("host", "")), headers.get("origin", "").lower()
+        if not self._cookies.is_signed_in(headers, at=host) and (error := self._wrong_host(headers)):
+            return error
+        return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
+
+    def _by_key(self, headers: Headers) -> _Caller | None:
+        """None if the headers have no key, or only a placeholder."""
+        if self._has_key(headers):
+            return _OWNER
+        keys = _offered_keys(headers)
+        for key in keys:
+            if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
+                return _Caller(ApiRole.GUEST, ClientKey.of(record).key_id)
+        misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
+        return _STRANGER if any(map(self._resembles_client_key, (*keys, *misplaced))) else None
+
+    def _resembles_client_key(self, text: str) -> bool:
+        """A typo leaves either the prefix or the digits intact."""
+        digits = _KEY_DIGITS.search(text.lower())
+        return bool(
+            _KEY_START.search(text) or (digits and self._registry.find(CLIENT_KEY, hash_of(KEY_PREFIX + digits[0])))
+        )
+
+    def _by_cookie(self, headers: Headers) -> _Caller | None:
+        """None without a cookie. If the node has no key, anybody can sign one, so it must prove a client's key."""
+        if not self._cookies.has_cookie(headers):
+            return None
+        if not (key_id := self._cookies.client_key_id(headers)):
+            return _OWNER if self._key and self._cookies.is_signed_in(headers) else _STRANGER
+        hashes = (each.key for each in valid_keys(self._registry.records) if ClientKey.of(each).key_id == key_id)
+        is_valid = any(self._cookies.is_signed_in(headers, at=None if self._key else each) for each in hashes)
+        return _Caller(ApiRole.GUEST, key_id) if is_valid else _STRANGER
+
+    def _without_credential(self, headers: Headers) -> _Caller:
+        if self._needs_key:
+            return _STRANGER
+        if not self._is_forwarded(headers):
+            return _OWNER
+        is_named = any(host_name(each) in self._hosts for each in (headers.get("host", ""), forwarded(headers, "host")))
+        # Removed keys count too: their holders must not get in by leaving them out.
+        has_keys = any(each.kind == CLIENT_KEY for each in self._registry.records)
+        return _Caller(ApiRole.GUEST, ANONYMOUS) if self._admits_all or (is_named and not has_keys) else _STRANGER
+
+    def _is_forwarded(self, headers: Headers) -> bool:
+        """Whether a proxy shows itself: by its headers, or by a public name for an API on loopback."""
+        name = host_name(headers.get("host", ""))
+        is_local = is_loopback(name) or _LOCAL_ALIAS.fullmatch(name)
+        return has_proxy_headers(headers) or (self._loopback and not is_local)
+
+    def _log_once(self, refusal: str) -> None:
+        """Log a rejection, once: browsers and desktop apps do not show its text to their users."""
+        if refusal not in self._logged and len(self._logged) < MOST_TOLD:
+            self._logged.add(refusal)
+            _log.warning("refused a request: %s", refusal)
+
+    def _wrong_host(self, headers: Headers) -> MeshinferError | None:
+        """The error for a Host header that is not this machine; None if it is, or if it does not matter."""
+        host = headers.get("host", "")
+        name = host_name(host)
+        if not self._loopback or is_loopback(name) or name in self._hosts:
+            return None
+        return Forbidden(
+            f"the Host {host[:128]!r} is not this machine",
+            expected="127.0.0.1 or localhost, since the API is bound to loopback",
+            do=option_for("--allow-host", name) or "use one of these, or start the agent with --api-host and --api-key",
+        )
+
+    def _wrong_origin(self, headers: Headers) -> MeshinferError | None:
+        """The error for a request from a page that is neither this node's nor allowed; None for other requests."""
+        origin, public_host = headers.get("origin"), forwarded(headers, "host")
+        own = own_origins(headers.get("host", ""))
+        if host_name(public_host) in self._hosts:
+            own += own_origins(public_host)
+        if origin is None or origin in self._origins or origin.lower() in own:
+            return None
+        return Forbidden(
+            f"a web page or app of {origin[:128]!r} sent this request",
+            expected="the API key in a header"
+            if self._key
+            else "only requests from this origin, and from allowed ones",
+            do="" if self._needs_key else option_for("--allow-origin", origin),
+        )
+
+    def _has_key(self, headers: Headers) -> bool:
+        # Headers are Latin-1. The comparison takes constant time, so that its duration does not reveal parts of the
+        # key.
+        return any(hmac.compare_digest(key.encode("latin-1", "replace"), self._key) for key in _offered_keys(headers))
+
+    def _is_judged_by_key(self, headers: Headers) -> bool:
+        if self._needs_key:
+            return bool(_offered_keys(headers))
+        return self._by_key(headers) is not None
+
+
+def _offered_keys(headers: Headers) -> list[str]:
+    """The keys in all headers, none of them empty. Some clients send a placeholder in one and the key in another."""
+    keys = [*_authorizations(headers, "bearer"), *(key for name in KEY_HEADERS for key in headers.getlist(name))]
+    for encoded in _authorizations(headers, "basic"):  # from `http://name:KEY@host` or `http://KEY@host`
+        with suppress(ValueError):
+            keys += base64.b64decode(encoded).decode("latin-1").split(":", 1)
+    return [key for key in keys if key]
+
+
+def _authorizations(headers: Headers, scheme: str) -> list[str]:
+    parts = (each.partition(" ") for each in headers.getlist("authorization"))
+    return [value.strip() for name, _, value in parts if name.lower() == scheme]
+
+
+def _may_be_replayed(headers: Headers) -> bool:
+    """Whether a browser may have added the key for another website, as it does with Basic credentials that it has cached."""
+    is_foreign = headers.get("origin", "").startswith(("http", "null")) and not _is_same_origin(headers)
+    return is_foreign and bool(_authorizations(headers, "basic")) and not any(map(headers.get, KEY_HEADERS))
+
+
+def _is_same_origin(headers: Headers) -> bool:
+    """Whether the browser or a proxy reports that the page has the address of the request. That may be any address."""
+    public = own_origins(forwarded(headers, "host"))
+    return headers.get("sec-fetch-site") == "same-origin" or headers.get("origin", "").lower() in public
+
+
+def _no_key_behind_proxy() -> NotAllowed:
+    return NotAllowed(
+        "this request came through a proxy, and its API key is missing or wrong",
+        do="ask the node's operator for a key from `meshinfer keys add`; the owner needs `meshinfer config set api_key`",
+    )
+
+
+def is_open(path: str) -> bool:
+    """Whether `path` needs no key."""
+    return path in OPEN_PATHS or path.startswith(PREFIX)

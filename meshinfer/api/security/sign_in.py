@@ -1,0 +1,185 @@
+"""Signing in to the page: a browser sends the API key once and then holds a cookie.
+
+    POST /page/sign-in  {"key": "…"}     the API key or a client's key, from the form or from a QR code
+    POST /page/sign-in  {"link": "…"}    the secret of the one-time link that `meshinfer up` prints
+    POST /page/sign-out
+
+Cookies and links are signed with a key derived from the API key, so the node stores nothing about browsers: a cookie
+stays valid when the node restarts, and all cookies end when the API key changes.
+
+Scripts cannot read the cookie (HttpOnly), and requests that come from other sites do not carry it (SameSite=Strict).
+Ports do not separate sites, so `Guard` also checks `Sec-Fetch-Site`.
+
+Behind a proxy, `Host` and `Origin` name an address that the node does not know. The cookie therefore has a signature of
+the two with which its browser proved the key, and counts for those, but for no other foreign ones:
+
+    TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
+
+The token of a client has the id of its key. It is signed for another purpose, so that earlier releases reject it.
+Its cookie also has a signature of the key's whole hash, which is the only secret on a node without an API key.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+import secrets
+import time
+from collections.abc import Callable
+
+from starlette.datastructures import Headers
+from starlette.requests import Request, cookie_parser
+from starlette.responses import Response
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.errors import NotAllowed
+from meshinfer.api.http.body import read_json_object
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.security.client_keys import ClientKey, hash_of
+from meshinfer.api.security.cors import forwarded, host_name, own_origins
+from meshinfer.config import Settings
+from meshinfer.serving.model_files.registry import ModelRegistry
+from meshinfer.wire.model_records import CLIENT_KEY
+
+SIGN_IN_PATH = "/page/sign-in"
+COOKIE_SECONDS = 30 * 86400
+LINK_SECONDS = 3600
+_MAX_BODY_BYTES = 4096
+
+
+class SignInCookies:
+    """Makes and checks cookies and one-time links."""
+
+    def __init__(self, api_key: str, now: Callable[[], float] = time.time) -> None:
+        """`now` returns Unix time."""
+        self._secret = hashlib.sha256(b"meshinfer browser sessions\0" + api_key.encode()).digest()
+        self._now = now
+        self._started = now()
+        self._used_links: set[str] = set()
+        # Browsers share cookies between all ports of a host, so nodes with different keys need different names.
+        self.cookie_name = f"meshinfer-{self._sign('name')[:8]}"
+
+    def new_cookie(self, *addresses: str, client_key_id: str = "") -> str:
+        """`addresses` are the host name and the origin at which the browser signs in."""
+        token = self._make("client cookie" if client_key_id else "cookie", COOKIE_SECONDS, client_key_id)
+        return "~".join((token, *(self._sign(f"address {token} {address}") for address in addresses)))
+
+    def is_signed_in(self, headers: Headers, at: str | None = None) -> bool:
+        """Whether this request carries a valid cookie and comes from the page itself.
+
+        With `at`, a host name or an origin, the browser must have signed in there.
+        """
+        if headers.get("sec-fetch-site", "same-origin") not in {"same-origin", "none"}:
+            return False
+        token, *addresses = self._cookie(headers)
+        if not (self._is_valid("cookie", token) or self._is_valid("client cookie", token)):
+            return False
+        wanted = self._sign(f"address {token} {at}").encode()
+        return at is None or any(hmac.compare_digest(address.encode(), wanted) for address in addresses)
+
+    def has_cookie(self, headers: Headers) -> bool:
+        """Whether the request has this node's cookie, valid or not."""
+        return any(self._cookie(headers))
+
+    def client_key_id(self, headers: Headers) -> str:
+        """The id of the client's key with which the cookie was made. Empty for any other request."""
+        token, *_ = self._cookie(headers)
+        return token.split(".")[3] if self._is_valid("client cookie", token) else ""
+
+    def _cookie(self, headers: Headers) -> list[str]:
+        # `http.cookies` would drop all cookies if another app of this host has set one with JSON in it.
+        return cookie_parser(headers.get("cookie", "")).get(self.cookie_name, "").split("~")
+
+    def new_link(self) -> str:
+        """The secret of a link that signs one browser in."""
+        return self._make("link", LINK_SECONDS)
+
+    def use_link(self, link: str) -> bool:
+        """Whether `link` is valid and unused. It is used then."""
+        # Used links are forgotten at a restart, so older ones end with it.
+        if not self._is_valid("link", link, since=self._started) or link in self._used_links:
+            return False
+        self._used_links.add(link)
+        return True
+
+    def _make(self, purpose: str, seconds: int, client_key_id: str = "") -> str:
+        facts = f"{int(self._now())}.{seconds}.{secrets.token_hex(8)}.{client_key_id}".removesuffix(".")
+        return f"{facts}.{self._sign(f'{purpose} {facts}')}"
+
+    def _is_valid(self, purpose: str, token: str, since: float = 0.0) -> bool:
+        facts, _, signature = token.rpartition(".")
+        if not re.match(r"([0-9]{1,16}\.){2}", facts):  # without an API key, anybody can sign any text
+            return False
+        if not hmac.compare_digest(signature.encode(), self._sign(f"{purpose} {facts}").encode()):
+            return False
+        made, seconds = (int(part) for part in facts.split(".")[:2])
+        return int(since) <= made and self._now() < made + seconds
+
+    def _sign(self, text: str) -> str:
+        return hmac.new(self._secret, text.encode(), hashlib.sha256).hexdigest()[:32]
+
+
+class _SignInBody(TypedDict, total=False):
+    key: str
+    link: str
+
+
+class SignInApi(Endpoints):
+    """The routes with which a browser signs in and out."""
+
+    def __init__(self, settings: Settings, registry: ModelRegistry | None = None) -> None:
+        self._registry = registry or ModelRegistry()
+        self._key = settings.api_key.encode()
+        self._cookies = SignInCookies(settings.api_key)
+
+    @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
+    async def _sign_in(self, request: Request) -> Response:
+        """Sign a browser in, with the API key, a client's key or the secret of a one-time link."""
+        body = await read_json_object(request, _MAX_BODY_BYTES)
+        key, link = str(body.get("key", "")), str(body.get("link", ""))
+        if link and not (self._key and self._cookies.use_link(link)):
+            raise NotAllowed(
+                "this link was already used, or has expired",
+                expected="a link that `meshinfer up` printed less than an hour ago",
+                do="type the API key, or start the node again for a new link",
+            )
+        key_id, signed = "", [host_name(request.headers.get("host", "")), _page_origin(request)]
+        if not link and not (self._key and hmac.compare_digest(key.encode(), self._key)):
+            record = self._registry.find(CLIENT_KEY, hash_of(key.strip()))
+            if record is None or not record.label:
+                raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
+            key_id = ClientKey.of(record).key_id
+            signed.append(record.key)
+        cookie = self._cookies.new_cookie(*signed, client_key_id=key_id)
+        return self._with_cookie(request, cookie, COOKIE_SECONDS)
+
+    @route("POST", "/page/sign-out", status=204, media_types=())
+    async def _sign_out(self, request: Request) -> Response:
+        """Sign a browser out."""
+        return self._with_cookie(request, "", 0)
+
+    def _with_cookie(self, request: Request, value: str, seconds: int) -> Response:
+        response = Response(status_code=204)
+        response.set_cookie(
+            self._cookies.cookie_name,
+            value,
+            max_age=seconds,
+            httponly=True,
+            samesite="strict",
+            secure=_is_https(request),
+        )
+        return response
+
+
+def _is_https(request: Request) -> bool:
+    """Whether the browser uses HTTPS. Its `Origin` also shows that behind a proxy that adds no headers."""
+    origin_scheme = request.headers.get("origin", "").partition(":")[0]
+    return "https" in (request.scope["scheme"], forwarded(request.headers, "proto"), origin_scheme)
+
+
+def _page_origin(request: Request) -> str:
+    """The origin of the page as the browser sees it."""
+    headers = request.headers
+    origins = own_origins(forwarded(headers, "host") or headers.get("host", "")) or ("", "")
+    return headers.get("origin", origins[_is_https(request)]).lower()

@@ -1,0 +1,174 @@
+"""What must not cost a conversation its prefix cache, and the explanation of what does."""
+
+from __future__ import annotations
+
+import logging
+import random
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.api.prompting.conversation_dates import IDLE_TIME, ConversationDates
+from meshinfer_testing.backend import FakeBackend, Script
+from meshinfer_testing.text import write_tiny_text
+from tests.api.api_server import MODEL, Server, running
+
+SCHEMA = {"type": "object", "properties": {}}
+CHAT = "/v1/chat/completions"
+
+
+def says(role: str, content: str) -> dict[str, str]:
+    return {"role": role, "content": content}
+
+
+def secret(seed: int) -> str:
+    """400 tokens."""
+    return "".join(random.Random(seed).choices("qxz", k=400))
+
+
+def functions(*names: str) -> list[dict[str, Any]]:
+    return [{"type": "function", "function": {"name": name, "parameters": SCHEMA}} for name in names]
+
+
+TURNS = [says("system", secret(0)), says("user", secret(1)), says("assistant", secret(2)), says("user", secret(3))]
+ONLY_READ = {"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": functions("read")}}
+CALL = '<tool_call>\n{"name": "write", "arguments": {}}\n</tool_call>'
+
+
+async def post(server: Server, path: str = CHAT, headers: Any = None, **body: Any) -> str:
+    """The warning of the response."""
+    response = await server.http("POST", path, json={"model": MODEL, **body}, headers=headers)
+    assert response.is_success, response.text
+    return response.headers.get("x-meshinfer-warning", "")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "limit"),
+    [
+        (CHAT, {"messages": TURNS, "tools": functions("read", "write")}, {"tool_choice": "none"}),
+        (CHAT, {"messages": TURNS, "tools": functions("read", "write")}, {"tool_choice": ONLY_READ}),
+        (CHAT, {"messages": TURNS, "functions": [{"name": "read"}]}, {"function_call": "none"}),
+        ("/v1/responses", {"input": TURNS, "tools": [{"type": "function", "name": "read"}]}, {"tool_choice": "none"}),
+        (
+            "/v1/messages",
+            {"messages": TURNS[1:], "max_tokens": 9, "tools": [{"name": "read", "input_schema": SCHEMA}]},
+            {"tool_choice": {"type": "none"}},
+        ),
+    ],
+)
+async def test_forbidding_calls_changes_only_the_grammar(tmp_path: Path, path: str, body: Any, limit: Any):
+    async with running(tmp_path, context_tokens=4096) as server:
+        await post(server, path, **body)
+        await post(server, path, **body, **limit)
+    free, limited = server.backend.requests
+    assert free.prompt_ids == limited.prompt_ids
+    assert limited.grammar
+    assert not free.grammar
+
+
+async def test_a_summary_without_tools_keeps_them_in_the_prompt(tmp_path: Path):
+    call = {"type": "function_call", "call_id": "a", "name": "read", "arguments": "{}"}
+    history = [*TURNS, call, {"type": "function_call_output", "call_id": "a", "output": "ok"}]
+    async with running(tmp_path, context_tokens=4096) as server:
+        await post(server, "/v1/responses", input=history, tools=[{"type": "function", "name": "read"}])
+        assert await post(server, "/v1/responses", input=[*history, *TURNS[2:]], tools=[]) == ""
+        filler = says("user", "q" * (4096 - 100 - len(server.backend.requests[1].prompt_ids)))
+        await post(server, "/v1/responses", input=[*history, *TURNS[2:], filler], tools=[])
+    turn, summary, crowded = server.backend.requests
+    assert not crowded.grammar, "the tools would leave no room"
+    assert turn.prompt_ids == summary.prompt_ids[: len(turn.prompt_ids)]
+    assert summary.grammar
+
+
+async def test_a_forbidden_call_that_escapes_the_grammar_reaches_no_client(tmp_path: Path):
+    async with running(
+        tmp_path, backend=FakeBackend(tmp_path, script=Script(answer=CALL)), context_tokens=4096
+    ) as server:
+        body = {"model": MODEL, "messages": TURNS[-1:], "tools": functions("read", "write")}
+        auto, none, limited = [
+            (await server.http("POST", CHAT, json=body | {"tool_choice": each})).json()
+            for each in ("auto", "none", ONLY_READ)
+        ]
+    assert auto["choices"][0]["finish_reason"] == "tool_calls"
+    assert not none["choices"][0]["message"].get("tool_calls")
+    assert "'tool_choice' forbids" in limited["error"]["message"]
+
+
+async def test_a_conversation_keeps_its_time_also_after_a_restart(tmp_path: Path):
+    template = "{{ strftime_now('%d %X.%f') }}{% for each in messages %}{{ each.content }}{% endfor %}"
+    prompts: list[tuple[int, ...]] = []
+    for messages in (TURNS[:2], TURNS, TURNS[:2], [*TURNS, *TURNS[2:]]):
+        backend = FakeBackend(tmp_path)
+        write_tiny_text(tmp_path / "tiny", chat_template=template)
+        async with running(tmp_path, backend=backend, context_tokens=4096) as server:
+            billing = says("system", f"x-anthropic-billing-header: cch={len(prompts)};")
+            await post(server, messages=[billing, *messages])
+        prompts.append(backend.requests[0].prompt_ids)
+    first, second, new_conversation, third = prompts
+    assert first == second[: len(first)]
+    assert second == third[: len(second)]
+    assert new_conversation != first
+
+
+def test_a_date_ends_with_the_cache_and_stays_with_its_client(tmp_path: Path):
+    times = [datetime(2026, 1, 1, 23, 59, tzinfo=UTC)]
+    dates = ConversationDates(tmp_path / "dates.json", lambda: times[-1])
+    dates.start_of(TURNS, "private", stores=False)
+    assert not any(tmp_path.iterdir())
+    messages = TURNS[:2]
+    for _ in range(6):
+        assert dates.start_of(messages, "") == times[0]
+        messages = [*messages, *TURNS[2:]]
+        times.append(times[-1] + IDLE_TIME - timedelta(days=1))
+    assert dates.start_of(messages, "other key") == times[-1]
+    times.append(times[-1] + IDLE_TIME)
+    assert dates.start_of(messages, "") == times[-1]
+
+
+def test_a_shared_greeting_shares_no_date():
+    times = [datetime(2026, 1, 1, tzinfo=UTC)]
+    dates = ConversationDates(None, lambda: times[-1])
+    for day in range(3):
+        opening = [says("assistant", "How can I help?"), says("user", secret(day))]
+        assert dates.start_of(opening, "") == times[-1]
+        times.append(times[-1] + timedelta(days=1))
+        assert dates.start_of([*opening, *TURNS[2:]], "") == times[-2]
+
+
+def changed(index: int, content: str) -> list[dict[str, str]]:
+    return [says(each["role"], content) if at == index else each for at, each in enumerate(TURNS)]
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ({"tools": functions("write", "read")}, "tools changed"),
+        ({"messages": changed(0, f"12:01 {secret(0)}")}, "message 1 (system) changed"),
+        ({"messages": changed(2, secret(9))}, "message 3 (assistant) changed"),
+        ({"messages": [*TURNS, says("assistant", secret(4)), says("user", secret(5))]}, ""),
+        ({"messages": [says("system", "Cleared."), TURNS[1]]}, "message 1 (system) changed"),
+        ({"messages": changed(3, secret(9))}, ""),
+        ({"messages": [TURNS[0], says("user", secret(9))]}, ""),
+        ({}, ""),
+    ],
+)
+async def test_a_near_match_says_where_it_parts(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, change: Any, cause: str
+):
+    caplog.set_level(logging.INFO, "meshinfer.api")
+    body = {"messages": TURNS, "tools": functions("read", "write")}
+    async with running(tmp_path, context_tokens=4096) as server:
+        assert await post(server, **body) == ""
+        warning = await post(server, **body | change)
+        assert await post(server, **body | change) == "", "it is cached now"
+    assert warning.partition(" tokens: ")[2] == cause
+    assert warning in caplog.text
+    assert secret(0)[:12] not in caplog.text
+
+
+async def test_a_private_prompt_is_not_remembered(tmp_path: Path):
+    async with running(tmp_path, context_tokens=4096) as server:
+        await post(server, headers={"Cache-Control": "no-store"}, messages=TURNS)
+        assert await post(server, messages=changed(0, secret(9))) == ""

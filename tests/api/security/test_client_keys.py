@@ -1,0 +1,256 @@
+"""Keys for clients: what they may do, and what they may not."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+import trio
+from starlette.responses import Response
+
+from meshinfer.api.admin.health import HealthApi
+from meshinfer.api.http.routing import route
+from meshinfer.api.security.client_keys import new_key
+from meshinfer.base.polling import wait_until
+from meshinfer.models.record_files import records_in_mesh, write_records
+from meshinfer.wire.model_records import OWN, ModelRecord
+from meshinfer_testing.backend import NODE_IDS, Script
+from tests.api.api_server import ASK, MODEL, Server, running
+
+OWNER = "the-owners-key"
+OPEN = {"GET /", "GET /docs", "GET /openapi.json", "GET /healthz", "GET /readyz"}
+FOR_CLIENTS = {
+    *(f"POST /v1/{path}" for path in ("chat/completions", "completions", "messages", "messages/count_tokens")),
+    *(f"POST /api/{path}" for path in ("chat", "generate", "embed", "embeddings", "show")),
+    *(f"POST {path}" for path in ("/v1/embeddings", "/v1/rerank", "/v2/rerank", "/tokenize", "/detokenize")),
+    *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model_id}", "/models", "/instance", "/events")),
+    *(f"GET /api/{path}" for path in ("tags", "ps", "version")),
+    "POST /v1/responses",
+    "GET /v1/responses/{response_id}",
+    "DELETE /v1/responses/{response_id}",
+    "POST /v1/cancel/{request_id}",
+}
+
+
+def bearer(key: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {key}"} if key else {}
+
+
+class Keyed:
+    """A server with the owner's key, and the keys of two clients."""
+
+    def __init__(self, server: Server, client: httpx.AsyncClient) -> None:
+        self.server, self.backend, self.client = server, server.backend, client
+        self.ann = self.bob = ""
+
+    async def ask(self, key: str, method: str, path: str, body: Any = None) -> httpx.Response:
+        return await self.client.request(method, path, json=body, headers=bearer(key))
+
+    async def add(self, name: str) -> str:
+        return (await self.ask(OWNER, "POST", "/keys", {"name": name})).json()["key"]
+
+    async def first_event(self, key: str) -> Any:
+        def read() -> Any:
+            with httpx.stream("GET", f"{self.server.url}/events", headers=bearer(key), timeout=30) as response:
+                return json.loads(next(response.iter_lines()).removeprefix("data: "))
+
+        return await trio.to_thread.run_sync(read)
+
+    async def running(self, count: int) -> None:
+        with trio.fail_after(30):
+            await wait_until(lambda: len(self.backend.running) == count, 0.01)
+
+
+@asynccontextmanager
+async def keyed(directory: Path, **settings: Any) -> AsyncGenerator[Keyed]:
+    async with (
+        running(directory, **{"api_key": OWNER, **settings}) as server,
+        httpx.AsyncClient(base_url=server.url, timeout=30) as client,
+    ):
+        node = Keyed(server, client)
+        node.ann, node.bob = await node.add("ann"), await node.add("bob")
+        yield node
+
+
+async def test_every_route_judges_no_key_a_clients_a_removed_one_and_the_owners(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        assert (await node.ask(OWNER, "DELETE", "/keys/bob")).status_code == 200
+        paths, seen = (await node.ask("", "GET", "/openapi.json")).json()["paths"], set[str]()
+
+        async def refusal(key: str, method: str, path: str) -> int:
+            url = re.sub(r"{\w+}", "unknown", path)
+            async with node.client.stream(method, url, json={}, headers=bearer(key)) as response:
+                node.client.cookies.clear()
+                assert response.status_code < 500, (method, path)
+                return response.status_code if response.status_code in {401, 403} else 0
+
+        for path, operations in paths.items():
+            for method, operation in operations.items():
+                seen.add(name := f"{method.upper()} {path}")
+                found = [await refusal(key, method, path) for key in ("", node.bob, node.ann, OWNER)]
+                is_open = name in OPEN or path.startswith("/page/")
+                if path == "/page/sign-in":
+                    assert found == [401] * 4, "it takes the key from its body"
+                else:
+                    assert found == ([0] * 4 if is_open else [401, 401, 0 if name in FOR_CLIENTS else 403, 0]), name
+                assert operation["x-client-keys"] == (is_open or name in FOR_CLIENTS), name
+        assert seen > OPEN | FOR_CLIENTS | {"POST /invitation", "POST /keys", "DELETE /members/{node}", "PUT /pause"}
+
+
+async def test_a_new_route_is_closed_to_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    @route("GET", "/new")
+    async def new(_self: object, _request: object) -> Response:
+        return Response()
+
+    monkeypatch.setattr(HealthApi, "new", new, raising=False)
+    async with keyed(tmp_path) as node:
+        for path in ("/new", "/new/", f"{node.server.url}//new"):
+            assert [(await node.ask(key, "GET", path)).status_code for key in (node.ann, OWNER)] == [403, 200]
+
+
+async def test_only_the_hash_is_kept_and_no_list_has_it(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        first, _ = records = node.backend.registry.records
+        assert all(node.ann.encode() not in each.to_json() for each in records)
+        assert [each["name"] for each in (await node.ask(OWNER, "GET", "/keys")).json()["keys"]] == ["ann", "bob"]
+        assert first.key not in (await node.ask(node.bob, "GET", "/models")).text
+        assert (await node.ask(first.key, "GET", "/v1/models")).status_code == 401
+
+
+@pytest.mark.parametrize(
+    ("name", "status"),
+    [
+        ("ANN", 409),
+        ("", 400),
+        (" ", 400),
+        ("..", 400),
+        ("a/b", 400),
+        ("a\nb", 400),
+        ("x" * 65, 400),
+        ("Zoë's 50% #1?", 201),
+    ],
+)
+async def test_names_of_keys(tmp_path: Path, name: str, status: int) -> None:
+    async with keyed(tmp_path) as node:
+        assert (await node.ask(OWNER, "POST", "/keys", {"name": name})).status_code == status
+        if status == 201:
+            assert (await node.ask(OWNER, "DELETE", "/keys/Zo%C3%AB's%2050%25%20%231%3F")).json()["name"] == name
+
+
+async def test_the_link_names_a_node_that_other_machines_reach(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        for node_id in NODE_IDS:
+            node.backend.set_card(node_id, api_url="https://ben.example:52415" if node_id == NODE_IDS[1] else "")
+        made = (await node.ask(OWNER, "POST", "/keys", {"name": "phone"})).json()
+        assert made["link"] == f"https://ben.example:52415/#key={made['key']}"
+        assert len(made["qr"]) == len(made["qr"][0]) > 20
+
+
+async def test_a_client_neither_unloads_nor_keeps_a_model_loaded(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        for path in ("/api/generate", "/api/chat", "/api/embed", "/api/embeddings"):
+            assert (await node.ask(node.ann, "POST", path, {"model": MODEL, "keep_alive": 0})).status_code == 403
+        for keep_alive in (0, -1):
+            body = {**ASK, "stream": False, "keep_alive": keep_alive}
+            assert (await node.ask(node.ann, "POST", "/api/chat", body)).status_code == 200
+        assert node.backend.keep_alive == {}
+
+
+async def test_a_client_takes_no_model_from_another_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = SimpleNamespace(model_id="only/there", name="only/there")
+    monkeypatch.setattr("meshinfer.api.naming.model_lookup.find_model", lambda _name: found)
+    async with keyed(tmp_path) as node:
+        for path, body in (("/v1/chat/completions", ASK), ("/v1/embeddings", {"input": "text"})):
+            response = await node.ask(node.ann, "POST", path, {**body, "model": "only/there"})
+            assert (response.status_code, "add only/there to the mesh" in response.text) == (403, True)
+
+
+async def test_keys_stay_with_their_mesh_also_after_its_key_has_changed(tmp_path: Path) -> None:
+    key, name = new_key("ann")[1], ModelRecord(OWN, "clerk", MODEL)
+    records_in_mesh(tmp_path, ["first"])
+    write_records(tmp_path, [key, name])
+    assert key in records_in_mesh(tmp_path, ["second", "first"])
+    assert records_in_mesh(tmp_path, ["another"]) == records_in_mesh(tmp_path, ["another"]) == [name]
+
+
+async def test_each_key_has_its_own_salt_whatever_its_program(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        for index, key in enumerate((node.ann, node.ann, node.bob, OWNER)):
+            await node.client.post(
+                "/v1/chat/completions", json=ASK, headers={"x-api-key": key, "user-agent": f"{index}"}
+            )
+        first, second, other, owners = ((each.cache_salt, each.client) for each in node.backend.requests)
+        assert first == second
+        assert len({first[0], other[0], ""}) == 3
+        assert owners[0] == ""
+
+
+async def test_stored_responses_are_those_of_their_key(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        node.backend.script = Script(answer="a secret")
+        stored = (await node.ask(node.ann, "POST", "/v1/responses", {"model": MODEL, "input": "hi"})).json()
+        path, goes_on = f"/v1/responses/{stored['id']}", {"model": MODEL, "previous_response_id": stored["id"]}
+        refers = {"model": MODEL, "input": [{"id": stored["output"][0]["id"]}, {"role": "user", "content": "repeat"}]}
+        assert (await node.ask(node.bob, "GET", path)).status_code == 404
+        assert (await node.ask(node.bob, "DELETE", path)).status_code == 404
+        assert (await node.ask(node.bob, "POST", "/v1/responses", goes_on)).status_code == 400
+        assert "x-meshinfer-warning" in (await node.ask(node.bob, "POST", "/v1/responses", refers)).headers
+        for key in (node.ann, OWNER):
+            assert (await node.ask(key, "GET", path)).status_code == 200
+            assert "x-meshinfer-warning" not in (await node.ask(key, "POST", "/v1/responses", refers)).headers
+        assert (await node.ask(node.ann, "DELETE", path)).status_code == 200
+
+
+async def test_a_client_sees_and_cancels_only_its_own_requests(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node, trio.open_nursery() as nursery:
+        node.backend.script = Script(load=trio.Event())
+        nursery.start_soon(node.ask, node.ann, "POST", "/v1/chat/completions", ASK)
+        await node.running(1)
+        (request_id,) = node.backend.running
+        own, others = await node.first_event(node.ann), await node.first_event(node.bob)
+        assert (list(own["changed"]["requests"]), others["changed"]["requests"]) == ([request_id], {})
+        assert own["changed"].keys() == {"nodes", "instances", "models", "own_models", "requests", "interruptions"}
+        assert all(each.keys() == {"name"} for each in own["changed"]["nodes"].values())
+        assert (await node.ask(node.bob, "POST", f"/v1/cancel/{request_id}")).status_code == 404
+        assert (await node.ask(node.ann, "POST", f"/v1/cancel/{request_id}")).status_code == 200
+
+
+async def test_one_key_cannot_fill_the_queue(tmp_path: Path) -> None:
+    async with keyed(tmp_path, request_queue_limit=6) as node, trio.open_nursery() as nursery:
+        node.backend.script = Script(load=(loaded := trio.Event()))
+        for _ in range(3):
+            nursery.start_soon(node.ask, node.ann, "POST", "/v1/chat/completions", ASK)
+        await node.running(3)
+        assert (await node.ask(node.ann, "POST", "/v1/chat/completions", ASK)).status_code == 429
+        for key in (node.bob, OWNER, OWNER):
+            nursery.start_soon(node.ask, key, "POST", "/v1/chat/completions", ASK)
+        await node.running(6)
+        loaded.set()
+
+
+async def test_a_browser_has_the_rights_of_its_key_until_that_is_removed(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        assert (await node.ask("", "POST", "/page/sign-in", {"key": node.ann})).status_code == 204
+        assert (await node.ask("", "GET", "/v1/models")).status_code == 200
+        assert (await node.ask("", "POST", "/invitation")).status_code == 403
+        async with node.client.stream("GET", "/events") as events:
+            await node.ask(OWNER, "DELETE", "/keys/ann")
+            await events.aread()
+        assert (await node.ask("", "GET", "/v1/models")).status_code == 401
+        assert (await node.ask("", "POST", "/page/sign-in", {"key": node.ann})).status_code == 401
+
+
+async def test_a_node_without_a_key_still_limits_clients_and_refuses_removed_ones(tmp_path: Path) -> None:
+    async with keyed(tmp_path, api_key="") as node:
+        await node.ask("", "DELETE", "/keys/bob")
+        statuses = [
+            (await node.ask(key, "GET", "/keys")).status_code for key in ("", "placeholder", node.ann, node.bob)
+        ]
+        assert statuses == [200, 200, 403, 401]
