@@ -18,14 +18,14 @@ from typing import Any, Self
 
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost
 from meshinfer.cli.agent_client import events_in, get, given, open_stream, post_and_wait
-from meshinfer.cli.agent_lookup import mesh_names
-from meshinfer.cli.autostart import provide_model
-from meshinfer.cli.background import api_key_of, end_agent, ensure_agent
-from meshinfer.cli.instances import engine_wishes
-from meshinfer.cli.model_choice import weights_to_get
-from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.stale_agent import update_agent
-from meshinfer.cli.streaming import Answer, Dials
+from meshinfer.cli.agents.agent_lookup import mesh_names
+from meshinfer.cli.agents.background import api_key_of, end_agent, ensure_agent
+from meshinfer.cli.agents.instances import engine_wishes
+from meshinfer.cli.agents.model_choice import weights_to_get
+from meshinfer.cli.agents.stale_agent import update_agent
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.conversation.autostart import provide_model
+from meshinfer.cli.conversation.streaming import Answer, Dials
 from meshinfer.models.catalogue import open_alias
 from meshinfer.transport.home_lock import agent_runs, pid_of
 

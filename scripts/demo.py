@@ -47,9 +47,9 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB, format_bytes, format_seconds
 from meshinfer.cli.agent_client import delete, get, post
-from meshinfer.cli.chat import Answer, Dials, Page, ask_model
-from meshinfer.cli.plan import previews
-from meshinfer.cli.status import layers_of, links_table
+from meshinfer.cli.commands.chat import Answer, Dials, Page, ask_model
+from meshinfer.cli.commands.plan import previews
+from meshinfer.cli.commands.status import layers_of, links_table
 from meshinfer.config import Settings
 from meshinfer.engine.mlx.cpu.build import built_library
 from meshinfer.models.engine_jobs import engine_command

@@ -10,9 +10,9 @@ from typing import Any
 
 from typer.main import get_command
 
+from meshinfer.cli.agents.up_options import flag_names
 from meshinfer.cli.app import app
-from meshinfer.cli.settings import descriptions, format_value, kinds, shown_name
-from meshinfer.cli.up_options import flag_names
+from meshinfer.cli.configuration.settings import descriptions, format_value, kinds, shown_name
 from meshinfer.config import SPECS, Settings
 from meshinfer.system.host import LINUX_RUNNER_BYTES
 

@@ -1,10 +1,9 @@
-"""The command line, for people and scripts.
+"""The command line, for people and scripts. Read `app` first: it lists the commands, and nothing else imports one.
 
-    app                                       the list of commands; nothing else imports one
-    up, chat, plan, bench.command, …          commands: each reads options, sends requests and displays the result
-    autostart, pulling, instances, streaming  get an agent, a model's files, a loaded model and a response
-    agent_lookup, background, agent_client    find, start and call an agent
-    options, settings_file, terminal          input and output
+    commands                         one file for each; `bench`, `doctor`, `engine` and `share` have their own folders
+    conversation, model_files        a chat in the terminal; choosing and pulling a model's files
+    agents, agent_client             find, start and call an agent
+    options, configuration, output   input and output
 
 The Python API uses the modules below the commands. Slow imports are inside functions, so that `meshinfer --help`
 takes less than 0.3 s: importing the agent alone takes seconds.

@@ -8,7 +8,8 @@ from typing import Any, NoReturn
 import typer
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli import (
+from meshinfer.cli.bench.command import bench
+from meshinfer.cli.commands import (
     cache,
     chat,
     config,
@@ -32,13 +33,12 @@ from meshinfer.cli import (
     up,
     version,
 )
-from meshinfer.cli.bench.command import bench
 from meshinfer.cli.doctor.command import doctor
 from meshinfer.cli.engine import command as engine
 from meshinfer.cli.options import App, PlainGroup, home_named
+from meshinfer.cli.output.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
 from meshinfer.cli.share.command import share
 from meshinfer.cli.shell_completion import calling_powershell, install_in_powershell
-from meshinfer.cli.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
 from meshinfer.system.terminal import command_line
 
 _UsageError: type[Exception] = typer.BadParameter.__mro__[1]

@@ -18,10 +18,10 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
 from meshinfer.cli.agent_client import login_key, take_login, without_login
-from meshinfer.cli.settings import seconds_or_zero
-from meshinfer.cli.settings_file import stored_api_key
+from meshinfer.cli.configuration.settings import seconds_or_zero
+from meshinfer.cli.configuration.settings_file import stored_api_key
+from meshinfer.cli.output.terminal import show_details
 from meshinfer.cli.shell_completion import mesh_models
-from meshinfer.cli.terminal import show_details
 from meshinfer.config import Settings, default_home
 from meshinfer.system.file_names import typed_path
 from meshinfer.topology.kv_format import parse_kv_choice

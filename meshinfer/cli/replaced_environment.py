@@ -17,8 +17,8 @@ from packaging.utils import canonicalize_name
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.engine.extras import install_extra
+from meshinfer.cli.output.terminal import err, printable
 from meshinfer.cli.share.wheels import pack
-from meshinfer.cli.terminal import err, printable
 from meshinfer.models.formats.extras import (
     HEIC,
     HEIC_PACKAGE,

@@ -19,7 +19,7 @@ import typer
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
-from meshinfer.cli.settings_file import settings_of, stored_api_key
+from meshinfer.cli.configuration.settings_file import settings_of, stored_api_key
 from meshinfer.config import default_home
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.system.file_names import ESCAPE

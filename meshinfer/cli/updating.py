@@ -20,9 +20,9 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.background import end_agent
-from meshinfer.cli.stale_agent import update_agent
-from meshinfer.cli.terminal import err, out, use_any_encoding
+from meshinfer.cli.agents.background import end_agent
+from meshinfer.cli.agents.stale_agent import update_agent
+from meshinfer.cli.output.terminal import err, out, use_any_encoding
 from meshinfer.config import default_home
 from meshinfer.system.network.local_network import firewall_command
 from meshinfer.system.services import TaskScheduler, service_manager

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from meshinfer.cli.chat import read_question
-from meshinfer.cli.load import saved_placement
+from meshinfer.cli.commands.chat import read_question
+from meshinfer.cli.commands.load import saved_placement
+from meshinfer.cli.configuration.settings import parse_item
 from meshinfer.cli.options import reads
-from meshinfer.cli.settings import parse_item
 
 web_origin = reads(partial(parse_item, "allow_origins"), "ORIGIN")
 host_name = reads(partial(parse_item, "allow_hosts"), "NAME")

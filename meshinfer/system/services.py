@@ -27,7 +27,7 @@ _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a termi
 
 LABEL = "meshinfer"
 STOP_SECONDS = 100
-"""An agent that leaves hands over its layers and finishes its responses, for 90 s at most (`cli/up.py`)."""
+"""An agent that leaves hands over its layers and finishes its responses, for 90 s at most (`cli/commands/up.py`)."""
 _RESTART_SECONDS = 10
 _MOST_STARTS, _STARTS_SECONDS = 5, 300
 """An agent that fails this often within this time is not started again."""

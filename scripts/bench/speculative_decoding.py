@@ -53,7 +53,7 @@ def texts() -> dict[str, tuple[str, str]]:
     return {
         "own": (prose("cache-and-failover.md"), ""),
         "new prose": (prose("cache-and-failover.md"), prose("mesh.md")),
-        "new code": (source, code("cli/status.py")),
+        "new code": (source, code("cli/commands/status.py")),
         "the prompt's code with a few edits": (source, edited),
         "the same in a tool call's JSON": (source, json.dumps(edited)),
         "worst case": ("".join(traps[:10]), "".join(traps[10:])),

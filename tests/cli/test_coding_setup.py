@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.coding_agents import CODING_AGENTS
+from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
 from meshinfer.cli.coding_setup.places import Invocation, Served, parse_json, read_markdown
 
 SERVED = Served("http://127.0.0.1:1234", "our-key", "ours", 70000)

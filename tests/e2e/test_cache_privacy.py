@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel

@@ -10,7 +10,7 @@ import pytest
 
 from meshinfer.api.spec.clients import output_limit
 from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer.cli.coding_agents import CODING_AGENTS
+from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
 from meshinfer_testing.real_agents.machines import needs_root
 from meshinfer_testing.scripted_model import Call, ScriptedModel
 from tests.e2e.coding_agents import TASK, launch

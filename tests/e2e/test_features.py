@@ -18,9 +18,9 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from tokenizers import Tokenizer, pre_tokenizers
 
-from meshinfer.cli.pulling import get_model
-from meshinfer.cli.repl import Conversation
-from meshinfer.cli.streaming import Dials
+from meshinfer.cli.conversation.repl import Conversation
+from meshinfer.cli.conversation.streaming import Dials
+from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import end

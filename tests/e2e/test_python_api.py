@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import meshinfer
-from meshinfer.cli.background import end_agent
+from meshinfer.cli.agents.background import end_agent
 from meshinfer.transport.home_lock import agent_runs
 from meshinfer_testing.small_model import link_store
 

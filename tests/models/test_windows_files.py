@@ -17,8 +17,8 @@ import pytest
 from meshinfer.base.errors import BadInput, FileInUse, NoRoom, ProtocolError, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.cli.pulling import get_model
-from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.models import disk, engine_jobs, parts
 from meshinfer.models.disk import disk_errors
 from meshinfer.models.formats.config import write_json

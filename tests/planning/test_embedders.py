@@ -12,7 +12,7 @@ from rich.console import Console
 from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.cli.plan import explanation, previews
+from meshinfer.cli.commands.plan import explanation, previews
 from meshinfer.planning.failover.failovers import failovers
 from meshinfer.planning.failover.losses import PlacedModel, losses
 from meshinfer.planning.model_card import EmbedderCard, ModelCard

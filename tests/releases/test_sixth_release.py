@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 import pytest
 
-from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.testing.agent_process import RunningAgent, agent
 from tests.e2e.mesh import IS_EXACT
 from tests.releases.conftest import DATA, copy_home

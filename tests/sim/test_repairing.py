@@ -13,7 +13,7 @@ import trio
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.cli.up_output import is_for_people
+from meshinfer.cli.agents.up_output import is_for_people
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect

@@ -11,7 +11,7 @@ A name means the first of these. Case and a final `:latest` do not count.
 
 If different models have one id (`models.lineage`), its names mean the one that this node has brought.
 
-Commands then accept any unambiguous part of a name (`cli/model_choice.py`). HTTP clients do not: their default model must
+Commands then accept any unambiguous part of a name (`cli/agents/model_choice.py`). HTTP clients do not: their default model must
 not select another one by accident.
 """
 

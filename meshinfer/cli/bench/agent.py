@@ -13,8 +13,8 @@ from pathlib import Path
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
-from meshinfer.cli.agent_lookup import home_names, store_of
-from meshinfer.cli.model_choice import meant_among
+from meshinfer.cli.agents.agent_lookup import home_names, store_of
+from meshinfer.cli.agents.model_choice import meant_among
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.testing.agent_process import AgentProcessError, end, launch

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_lookup import mesh_model, update_selected
+from meshinfer.cli.agents.agent_lookup import mesh_model, update_selected
+from meshinfer.cli.agents.instances import engine_wishes
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
-from meshinfer.cli.instances import engine_wishes
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -25,7 +25,7 @@ from meshinfer.cli.options import (
     JsonOption,
     model_name,
 )
-from meshinfer.cli.terminal import err, out, print_json
+from meshinfer.cli.output.terminal import err, out, print_json
 from meshinfer.system.signals import terminate_as_interrupt
 
 if TYPE_CHECKING:
@@ -137,9 +137,9 @@ def bench(
     if speculation and (len(points) > 1 or any(each.output_tokens < 2 for each in points)):
         raise typer.BadParameter("--speculation takes one length, of at least 2", param_hint="--output")
 
+    from meshinfer.cli.agents.model_choice import model_among
     from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
-    from meshinfer.cli.model_choice import model_among
 
     if (engines := engine_wishes(engine, experts_on_disk)) and (compare or placement):
         raise typer.BadParameter(

@@ -24,7 +24,7 @@ from meshinfer.cli.bench.placing import Need, Placement, Workbench
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import FORMAT, Measured, NodeMemory, Report
 from meshinfer.cli.bench.requests import ask_at_once
-from meshinfer.cli.terminal import err, printable
+from meshinfer.cli.output.terminal import err, printable
 
 WARM_UP_TOKENS = 8
 """Number of tokens in a warm-up response: enough to compile kernels and to allocate buffers."""

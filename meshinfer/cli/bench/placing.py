@@ -16,11 +16,11 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.cli.agent_client import delete, get, instances_of, post
+from meshinfer.cli.agents.instances import has_engine, is_same_placement, wait_ready
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
-from meshinfer.cli.instances import has_engine, is_same_placement, wait_ready
-from meshinfer.cli.terminal import err
+from meshinfer.cli.output.terminal import err
 
 LOAD_SECONDS = 1800.0
 """Time limit for fetching a model from other nodes and loading it."""

@@ -20,8 +20,8 @@ from meshinfer.cli.bench.figures import MeasuredAnswer, Summary, figures_of, sum
 from meshinfer.cli.bench.placing import Need, Placement, Workbench
 from meshinfer.cli.bench.requests import complete
 from meshinfer.cli.bench.tables import with_spread
-from meshinfer.cli.speculation import drafts_advice, drafts_text
-from meshinfer.cli.terminal import Table, printable
+from meshinfer.cli.output.speculation import drafts_advice, drafts_text
+from meshinfer.cli.output.terminal import Table, printable
 
 _WARM_UP_TOKENS = 32
 """Enough for some speculative steps, whose shapes need kernels of their own."""

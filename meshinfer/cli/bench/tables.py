@@ -12,8 +12,8 @@ from rich.text import Text
 from meshinfer.base.units import format_bytes, format_seconds
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Compared, Measured, Report
-from meshinfer.cli.mesh_texts import route
-from meshinfer.cli.terminal import printable, with_home
+from meshinfer.cli.output.mesh_texts import route
+from meshinfer.cli.output.terminal import printable, with_home
 
 BAR_CELLS = 36
 _EIGHTHS = " ▏▎▍▌▋▊▉"

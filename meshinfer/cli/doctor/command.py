@@ -15,10 +15,10 @@ from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.cli.agent_client import NoAgent, events_in, get, open_stream
-from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.agents.agent_lookup import agent_url
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption, home_or_default
-from meshinfer.cli.terminal import Steps, err, folded, out, print_json, printable, with_home
+from meshinfer.cli.output.terminal import Steps, err, folded, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 

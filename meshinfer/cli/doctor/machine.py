@@ -20,9 +20,9 @@ from packaging.requirements import InvalidRequirement, Requirement
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB, format_bytes, format_wait
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.doctor.network import finding_of
-from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.mesh_texts import SAME_VERSION, name_of, removal, round_trip, version_text, without_cpu_name
+from meshinfer.cli.output.mesh_texts import SAME_VERSION, name_of, removal, round_trip, version_text, without_cpu_name
 from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
 from meshinfer.system.network.local_network import BLOCKED, NO_PATH, REFUSED

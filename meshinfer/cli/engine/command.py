@@ -11,7 +11,7 @@ import typer
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.engine.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Table, out, print_json, printable
+from meshinfer.cli.output.terminal import Table, out, print_json, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
 from meshinfer.system.native.llama_builds import LlamaBackend
 

@@ -15,7 +15,7 @@ import typer
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.terminal import err, printable
+from meshinfer.cli.output.terminal import err, printable
 from meshinfer.models.formats.extras import (
     HEIC,
     HEIC_PACKAGE,

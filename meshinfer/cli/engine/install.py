@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.units import format_wait
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import wheels
-from meshinfer.cli.progress import bars
-from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.cli.output.progress import bars
+from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
 from meshinfer.serving.machine.device_trials import DeviceTrials

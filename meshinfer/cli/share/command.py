@@ -18,9 +18,9 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.invitations import own_addresses, warn_of_wsl_nat
+from meshinfer.cli.agents.invitations import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
-from meshinfer.cli.terminal import Steps, err, out
+from meshinfer.cli.output.terminal import Steps, err, out
 from meshinfer.system.programs import user_shell
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 

@@ -18,9 +18,9 @@ import psutil
 import pytest
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.cli.configuration.settings import with_values
+from meshinfer.cli.configuration.settings_file import FILE_NAME, settings_of
 from meshinfer.cli.doctor.machine import engine
-from meshinfer.cli.settings import with_values
-from meshinfer.cli.settings_file import FILE_NAME, settings_of
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import KNOWN, KnownModel
 from meshinfer.planning.capacity.memory import activation_bytes, fuses_attention

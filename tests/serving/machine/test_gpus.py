@@ -14,8 +14,8 @@ import pytest
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.cli.configuration.settings import with_values
 from meshinfer.cli.doctor.machine import devices
-from meshinfer.cli.settings import with_values
 from meshinfer.config import Settings
 from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, engine_facts

@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.terminal import printable
+from meshinfer.cli.output.terminal import printable
 
 LOG_LINES = 20
 """Of each process."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
-from meshinfer.cli.settings_file import VARIABLES
+from meshinfer.cli.configuration.settings_file import VARIABLES
 from meshinfer.system.files import remove_tree
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE
 from meshinfer.system.processes import (

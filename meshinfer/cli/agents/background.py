@@ -1,0 +1,370 @@
+"""Starts, restarts and ends the agent of a home.
+
+The background agent is a detached `meshinfer up`, which outlives the terminal. Its files in the home:
+
+    start.lock         held by the command that starts or restarts it, so that two commands start one agent
+    agent.background   its process id; an agent with another id belongs to a terminal or a service
+    agent.log          its output; `agent.log.1` is that of the start before
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import filelock
+import psutil
+
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
+from meshinfer.cli.agent_client import get, open_stream
+from meshinfer.cli.agents.instances import is_answering
+from meshinfer.cli.configuration.settings import kinds
+from meshinfer.cli.configuration.settings_file import VARIABLES, chosen_values, settings_of, stored_api_key
+from meshinfer.cli.output.terminal import Steps, err, printable
+from meshinfer.system.files import move
+from meshinfer.system.network.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
+from meshinfer.system.network.sockets import listen
+from meshinfer.system.privacy import touch_private
+from meshinfer.system.processes import Child, module_command, start_child
+from meshinfer.system.services import ServiceManager, service_manager
+from meshinfer.system.signals import ask_to_end, kill_command
+from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
+
+# ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
+
+LOG_NAME = "agent.log"
+START_SECONDS = 660.0
+"""Importing libraries takes seconds. The first start also compiles the CPU kernels, for which the agent allows ten minutes."""
+DISCOVERY_SECONDS = 5.0
+"""How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
+delays the first response of a laptop that is alone."""
+LEAVE_SECONDS = 60.0
+"""Time limit of `end_agent`. The agent spends at most 45 s on hand-overs and on its clients' responses."""
+LOOK_SECONDS = 0.1
+
+_PID_NAME = "agent.background"
+_POLL_SECONDS = 0.1
+_SERVICE_POLL_SECONDS = 0.5
+_PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
+_WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
+_PATH_VARIABLES = (
+    *(variable for field, variable in VARIABLES.items() if kinds()[field] is Path),
+    "MESHINFER_CACHE",
+    "MESHINFER_WHEEL_DIR",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "SSL_CERT_FILE",
+)
+"""Made absolute: the agent runs in its home directory, so that it does not block unmounting another disk."""
+_ERROR_PREFIX = "meshinfer: "
+
+
+def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
+    """The URL of the home's agent, and whether this call has started it.
+
+    Raises:
+        MeshinferError: it does not start. The text has the agent's own error.
+    """
+    if url := api_of(home):
+        if _has_lost_the_lan(home, url):
+            err.print(
+                "Restarting the agent in the background, because macOS denies it access to the local network.",
+                style="dim",
+            )
+            return restart_agent(home), True
+        return url, False
+    with start_lock(home):
+        if url := _await_agent(home):
+            return url, False
+        return _start(home, {**os.environ, **({"MESHINFER_API_KEY": api_key} if api_key else {})}), True
+
+
+def _has_lost_the_lan(home: Path, url: str) -> bool:
+    """Whether an idle background agent would get the local network by a restart from this terminal."""
+    if not depends_on_terminal() or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
+        return False
+    from meshinfer.mesh.lan_access import refused_multicast
+    from meshinfer.transport.addresses import lan_interfaces
+
+    return refused_multicast(lan_interfaces()) == "none" and not is_busy(home)
+
+
+def lan_refusal(url: str, api_key: str) -> str:
+    """The agent's warning that the system denies it local network access; empty if there is none or it does not respond."""
+    try:
+        own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
+    except MeshinferError:
+        return ""
+    warning: str = own.get("warning", "")
+    return printable(warning) if warning.startswith(REFUSED) else ""
+
+
+def runs_in_background(home: Path) -> bool:
+    """Whether the home's agent is one that `ensure_agent` started."""
+    try:
+        return (home / _PID_NAME).read_text(encoding="utf-8").strip() == str(pid_of(home))
+    except (OSError, ValueError):
+        return False
+
+
+def environment_of(home: Path) -> Mapping[str, str]:
+    """The environment variables of the home's agent, or of this process if those cannot be read."""
+    pid = pid_of(home)
+    with suppress(psutil.Error):
+        return psutil.Process(pid).environ() if pid else os.environ
+    return os.environ
+
+
+def restart_environment(home: Path) -> dict[str, str]:
+    """The variables of the home's agent, but with this process's search path, so that a restart runs this code."""
+    kept = {name: value for name, value in environment_of(home).items() if name not in _PYTHON_VARIABLES}
+    return kept | {name: os.environ[name] for name in _PYTHON_VARIABLES if name in os.environ}
+
+
+def _arguments_of(home: Path) -> list[str]:
+    """The command line of the home's agent, without the program: launchers on macOS and Windows replace that."""
+    pid = pid_of(home)
+    with suppress(psutil.Error):
+        return psutil.Process(pid).cmdline()[1:] if pid else []
+    return []
+
+
+def service_of(home: Path) -> ServiceManager | None:
+    """The service manager, if it runs the home's agent."""
+    if not runs_in_background(home) and (arguments := _arguments_of(home)):
+        with suppress(MeshinferError):  # this user has none
+            manager = service_manager()
+            if manager.command()[1:] == arguments and manager.runs():
+                return manager
+    return None
+
+
+def restart_agent(home: Path, *, keeps_port: bool = False) -> str:
+    """Stop the background agent or the service gracefully and restart it, with the same environment. Returns its URL.
+
+    With `keeps_port`, a background agent that took any free port for its API takes the same one.
+    """
+    settings_of(home)  # an invalid file must not stop the running agent
+    with start_lock(home):
+        if service := service_of(home):
+            with err.status("restarting the service …"):
+                service.restart()
+                return await_service(service, home)
+        environment, port = restart_environment(home), urlsplit(api_of(home) or "").port
+        if agent_runs(home):
+            end_agent(home)
+        return _start(home, environment, port if keeps_port else None)
+
+
+def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> list[str]:
+    """The names of the other nodes, as soon as a new agent has found one. Empty after `seconds` without any."""
+    deadline, nodes, own = time.monotonic() + seconds, dict[str, Any](), get(url, api_key, "/node_id")
+    with err.status("looking for other laptops …"):
+        while True:
+            with suppress(MeshinferError):  # a removed laptop's agent starts again, with a new id
+                nodes, own = get(url, api_key, "/topology")["nodes"], get(url, api_key, "/node_id")
+            if len(nodes) > 1 or time.monotonic() >= deadline:
+                break
+            time.sleep(_POLL_SECONDS)
+    return [printable(node["name"]) for node_id, node in nodes.items() if node_id != own and len(nodes) > 1]
+
+
+def is_busy(home: Path) -> bool:
+    """Whether a restart of the home's agent could end a response, a load or a download; True if it does not say.
+
+    Work anywhere in the mesh counts, because this node may relay it or send its files. It only uses routes of 0.1.0.
+    """
+    from meshinfer.models.progress import running_pulls
+
+    url, api_key = api_of(home), api_key_of(home)
+    if url is None:
+        return False
+    ask = partial(get, url, api_key)
+    try:
+        nodes, instances = ask("/topology")["nodes"], ask("/instance")["instances"]
+        if (
+            ((models := models_of(home)) and running_pulls(models))
+            or any(node.get("transfers") or node.get("leaving") for node in nodes.values())
+            or any(one["state"] in {"placing", "loading"} for one in instances)
+            # Seats report a response for seconds after its end, so ask them only for other nodes' requests.
+            or (len(nodes) > 1 and any(map(is_answering, instances)))
+            or any(pull["failure"] is None for pull in ask("/pulls")["pulls"])
+        ):
+            return True
+        with open_stream(url, api_key, "GET", "/metrics") as lines:  # unlike cards, these do not lag
+            return any(float(line.split()[1]) for line in lines if line.startswith(_WORK_GAUGES))
+    except MeshinferError:
+        return True
+
+
+def api_key_of(home: Path) -> str:
+    """The API key that the home's agent requires, or ""."""
+    given = re.findall(r"\0(?:--api-key[=\0]|--set[=\0]api[-_]key=)([^\0]*)", "\0".join(_arguments_of(home)))
+    return given[-1] if given else environment_of(home).get("MESHINFER_API_KEY") or stored_api_key(home)
+
+
+def make_way(home: Path) -> None:
+    """End the background agent, if there is one, so that an agent with the user's own options can have the home."""
+    if runs_in_background(home):
+        err.print("Taking over from the agent that runs in the background.", style="dim")
+        end_agent(home)
+
+
+@contextmanager
+def start_lock(home: Path) -> Generator[None]:
+    """Keep other commands from starting or restarting the home's agent. Re-entrant."""
+    make_home(home)
+    lock = filelock.FileLock(home / "start.lock", is_singleton=True)
+    try:
+        try:
+            lock.acquire(timeout=0)
+        except filelock.Timeout:
+            with err.status("another command is starting the agent …"):
+                lock.acquire(timeout=START_SECONDS)
+    except OSError as error:
+        raise BadInput(f"no agent can be started in {home}: {error.strerror or error}") from error
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
+    """The URL of the agent that is starting; None if there is none, or it ends first."""
+    deadline = time.monotonic() + START_SECONDS
+    with Steps() as steps:
+        while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"
+                )
+            begun = re.findall(r"starting: .*", _log(home)) if process else []
+            steps.tell(begun[-1] if begun else "starting the agent …")
+            time.sleep(_POLL_SECONDS)
+    return url
+
+
+def _start(home: Path, environment: Mapping[str, str], earlier_port: int | None = None) -> str:
+    command = module_command("meshinfer.cli", "up", "--home", str(home))
+    settings = settings_of(home)
+    is_chosen = "api_port" in chosen_values(home)
+    if earlier_port and not (is_chosen and settings.api_port) and _is_free(settings.api_host, earlier_port):
+        command += ["--api-port", str(earlier_port)]
+    elif not is_chosen and not _is_free(settings.api_host, settings.api_port):
+        command += ["--api-port", "0"]
+    paths = {
+        name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))
+    }
+    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "0", DETACHED_VARIABLE: "1"}
+    log = home / LOG_NAME
+    try:
+        _keep_earlier(log)
+        touch_private(log)
+        with log.open("ab") as output:
+            output.truncate(0)
+            output.seek(0)
+            process, _ = start_child(
+                command, detached=True, stdout=output, stderr=output, cwd=home, env={**environment, **paths, **own}
+            )
+        (home / _PID_NAME).write_text(f"{process.pid}\n", encoding="utf-8")
+    except OSError as error:
+        raise BadInput(f"no agent can be started in {home}: {error.strerror}", do="check the disk") from error
+    url = _await_agent(home, process)
+    process.returncode = process.returncode or 0  # it is meant to outlive this object, which would warn of that
+    if url is None:
+        text = _log(home)
+        _, found, error_text = text.rpartition(f"\n{_ERROR_PREFIX}")
+        cause = error_text.strip() if found else "".join(text.strip().splitlines()[-1:])
+        raise MeshinferError(
+            f"the agent did not start: {cause}", do=f"`meshinfer config` changes its settings; its log is {log}"
+        )
+    return url
+
+
+def _keep_earlier(log: Path) -> None:
+    earlier = log.with_name(f"{log.name}.1")
+    try:
+        move(log, earlier)
+    except FileNotFoundError:
+        pass
+    except OSError:  # Windows refuses while a viewer has one of the files open
+        with suppress(OSError):
+            touch_private(earlier)
+            shutil.copyfile(log, earlier)
+
+
+def _log(home: Path) -> str:
+    try:
+        return "\n" + (home / LOG_NAME).read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def _is_free(host: str, port: int) -> bool:
+    try:
+        listen(host, port).close()
+    except OSError:
+        return False
+    return True
+
+
+def end_agent(place: Path) -> None:
+    """Stop the agent of a home gracefully, and wait for it to exit.
+
+    Raises:
+        Refused: none runs, or it is another user's.
+        DeadlineExceeded: it does not end.
+    """
+    pid = pid_of(place)
+    if pid is None:
+        raise Refused(f"no agent runs in {place}", do="name the home of the agent with --home")
+    try:
+        agent = psutil.Process(pid)
+        ask_to_end(pid)
+    except (psutil.Error, OSError) as error:
+        raise Refused(
+            f"cannot send a signal to the agent (process {pid}): {error}",
+            do="run this as the user who started the agent",
+        ) from error
+    deadline = time.monotonic() + LEAVE_SECONDS
+    with err.status("leaving: moving layers to other nodes, finishing responses …"):
+        while _is_running(agent):
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    f"the agent (process {pid}) has not ended after {LEAVE_SECONDS:.0f} s",
+                    do=f"`{kill_command(pid)}` ends it",
+                )
+            time.sleep(LOOK_SECONDS)
+
+
+def _is_running(process: psutil.Process) -> bool:
+    """Whether the process still exists. Zombies do not count.
+
+    The lock on the home is not a reliable sign: it is released before the process has freed its memory.
+    """
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def await_service(manager: ServiceManager, home: Path) -> str:
+    """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
+    deadline = time.monotonic() + START_SECONDS
+    while (url := api_of(home)) is None:
+        time.sleep(_SERVICE_POLL_SECONDS)
+        if not manager.runs():
+            raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(
+                f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
+            )
+    return url

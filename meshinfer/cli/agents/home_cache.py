@@ -1,0 +1,48 @@
+"""Reads and changes the prefix cache of a home whose agent does not run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.system.host import host_name
+
+if TYPE_CHECKING:
+    from meshinfer.caches.privacy import CachePrivacy
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+
+def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> dict[str, Any]:
+    """Clear a model, or `ALL_MODELS`, in a home without an agent. `on_mesh`: other nodes follow at its next start."""
+
+    def clear_there(privacy: CachePrivacy) -> None:
+        if on_mesh:
+            privacy.adopt(privacy.rules.cleared(model_id, time.time_ns() // 1_000_000))
+        else:
+            privacy.clear(model_id)
+
+    return cache_in_home(home, clear_there, has_cleared=True)
+
+
+def cache_in_home(
+    home: Path | None, change: Callable[[CachePrivacy], None] = lambda _: None, *, has_cleared: bool = False
+) -> dict[str, Any]:
+    """What an agent of this home would answer after `change`, without the other nodes."""
+    from meshinfer.caches.privacy import CachePrivacy, report_json
+    from meshinfer.caches.store import BlockStore, cache_directory
+
+    settings = settings_of(home)
+    with closing(BlockStore(cache_directory(settings.home))) as blocks:
+        privacy = CachePrivacy(blocks, settings.home, settings.cache_limits)
+        change(privacy)
+        node = {"node_id": "", "name": own_node_name(home), **report_json(privacy.report(), has_cleared=has_cleared)}
+    return {"mesh_enabled": not privacy.rules.is_off, "nodes": [node], "unreached": [], "replicas": []}
+
+
+def own_node_name(home: Path | None) -> str:
+    return settings_of(home).name or host_name()

@@ -1,0 +1,165 @@
+"""Gets a suitable instance of a model from an agent: compares those that run with a user's options, or loads one."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused
+from meshinfer.cli.agent_client import get, given, instances_of, post
+from meshinfer.cli.output.mesh_texts import name_of
+from meshinfer.cli.output.progress import loading_text, waiting_text
+from meshinfer.cli.output.terminal import printable
+
+_POLL_SECONDS = 0.3
+_GOSSIP_SECONDS = 3.0
+"""Nodes learn 1 to 2 s late that a response has ended. A command right after `meshinfer chat` should not fail because of that."""
+
+Instance = dict[str, Any]
+
+
+class Loader:
+    """Places one model through one agent."""
+
+    def __init__(self, url: str, api_key: str, model: str, *, remembers: bool = False) -> None:
+        """With `remembers`, the agent loads the model in the same way after a restart."""
+        self._agent, self._model, self._remembers = (url, api_key), model, remembers
+
+    def best_encoding(self, wish: dict[str, Any]) -> str:
+        """The encoding of activations that the planner would choose now."""
+        params = given(
+            **{**wish, "replace": bool(instances_of(*self._agent, self._model)) or None, "activations": "auto"}
+        )
+        previews = get(*self._agent, "/instance/previews", params)["previews"]
+        return (previews[0]["placement"] or {}).get("activations", "exact")
+
+    def ready(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> Instance:
+        """A suitable instance, loaded. If another one is running and idle, it is replaced.
+
+        If a node is lost meanwhile, the model is placed again, for as long as responses would wait for that node.
+
+        Raises:
+            Refused: another one is serving requests.
+            MeshinferError: the mesh cannot place the model, and what runs stays; or it cannot load it.
+        """
+        instance_id, notice = self._place(wish, suits, tell), ""
+        while True:
+            try:
+                return wait_ready(*self._agent, instance_id or self._place(wish, suits, lambda _: None), tell)
+            except MeshinferError:
+                has_waited = bool(notice)  # the node may have returned during this attempt
+                notice = waiting_text(self._model, get(*self._agent, "/instance").get("waiting_for", ()))
+                if not (notice or has_waited):
+                    raise
+            tell(f"{notice or f'placing {self._model}'} …")
+            instance_id = ""
+            time.sleep(_GOSSIP_SECONDS)
+
+    def _place(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> str:
+        """The id of a suitable instance, which may still be loading."""
+        running = instances_of(*self._agent, self._model)
+        if self._remembers:
+            wish = {**wish, "remember": True}
+        for instance in running:
+            if suits(instance["placement"]):
+                if self._remembers:
+                    post(*self._agent, "/instance", _met_by(wish, instance["placement"]))
+                return instance["instance_id"]
+        deadline = time.monotonic() + _GOSSIP_SECONDS
+        while any(map(is_answering, running)):
+            if time.monotonic() >= deadline:
+                raise Refused(
+                    f"{self._model} runs with another placement and is serving requests",
+                    do=f"try again later; `meshinfer unload {self._model}` ends those responses",
+                )
+            time.sleep(_POLL_SECONDS)
+            running = instances_of(*self._agent, self._model)
+        tell(f"placing {self._model} …")
+        return post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)["instance_id"]
+
+    def nodes_of(self, instance: Instance) -> str:
+        """The names of its nodes, for people."""
+        nodes = get(*self._agent, "/topology")["nodes"]
+        *others, last = dict.fromkeys(name_of(seat["node_id"], nodes) for seat in instance["seats"])
+        return f"{', '.join(others)} and {last}" if others else last
+
+
+def wait_ready(
+    url: str, api_key: str, instance_id: str, tell: Callable[[str], None], seconds: float = math.inf
+) -> Instance:
+    """The instance, once it is loaded. Raises MeshinferError if that fails, or takes more than `seconds`."""
+    deadline = time.monotonic() + seconds
+    while (instance := get(url, api_key, f"/instance/{instance_id}"))["state"] != "ready":
+        model = instance["model_id"]
+        if instance["state"] == "broken":
+            why = printable(instance["error"]) or "a node was lost"
+            raise PeerLost(f"{model} could not be loaded: {why}", do="see `meshinfer status`; try again")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(f"{model} was not loaded after {seconds:.0f} s", do="see `meshinfer status`")
+        tell(loading_text(instance, url, api_key))
+        time.sleep(_POLL_SECONDS)
+    return instance
+
+
+def is_answering(instance: Instance) -> bool:
+    """Whether an instance has running requests."""
+    return any(seat.get("sessions") for seat in instance["seats"])
+
+
+def is_embedder(placed: Any) -> bool:
+    """Whether an instance or a preview is that of an embedding model or reranker. These have no KV cache."""
+    return bool((placed.get("placement") or {}).get("embedder"))
+
+
+def cache_tokens(placement: Any) -> int:
+    """The size of a placement's KV cache, which its conversations share."""
+    return placement["context_tokens"] * placement["concurrency"]
+
+
+def has_cache_for(placement: Any, context: int | None, concurrency: int | None) -> bool:
+    """Whether a placement holds this many conversations of this length without growing."""
+    count = concurrency or 1
+    return placement["concurrency"] >= count and cache_tokens(placement) >= (context or 1) * count
+
+
+def has_format(placement: Any, kv_cache: str | None) -> bool:
+    """Whether a placement has the KV format that a user has chosen."""
+    return kv_cache in {None, "auto", placement.get("kv_cache")} or placement.get("embedder", False)
+
+
+def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> dict[str, Any]:
+    """The fields of a request for these options. Empty without them, since agents of earlier releases lack the fields."""
+    return given(engine=None if engine == "auto" else engine, experts_on_disk=experts_on_disk or None)
+
+
+def has_engine(placement: Any, wishes: dict[str, Any]) -> bool:
+    """Whether a placement follows these `engine_wishes`, also in its later epochs."""
+    has_disk = "experts_on_disk" not in wishes or placement.get("allows_disk_experts", False)
+    return has_disk and wishes.get("engine") in {None, placement.get("forced_engine")}
+
+
+def kv_cache_note(placement: Any, kv_cache: str | None) -> str:
+    """What to tell a user who has chosen `kv_cache`, if the placement has 8 bits unasked or lacks that format; else ""."""
+    if not has_format(placement, kv_cache):
+        return f"Its KV cache is not {kv_cache}: a node with an earlier release of meshinfer has placed it."
+    if placement.get("kv_cache") == "q8" and kv_cache != "q8":
+        return "Its KV cache has 8 bits, which saves memory and can change tokens; `--kv-cache f16` asks for 16."
+    return ""
+
+
+def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
+    """`wish`, completed so that the agent returns the running placement instead of adding one."""
+    if "placement" in wish:
+        return wish
+    return {**wish, "context": running["context_tokens"], "concurrency": running["concurrency"]}
+
+
+def is_same_placement(placement: Any, wanted: Any) -> bool:
+    """Whether a running placement has all that `wanted` names, except its id."""
+    usual = {"activations": "exact", "kv_cache": ""}  # not in placements of earlier releases
+    running = {**usual, **placement}
+    if wanted.get("auto_draft"):  # each load chooses again
+        wanted = {key: value for key, value in wanted.items() if key not in {"auto_draft", "draft", "mtp"}}
+    return all(running.get(key) == value for key, value in {**usual, **wanted}.items() if key != "placement_id")

@@ -1,0 +1,151 @@
+"""Makes an update take effect: restarts a home's agent that runs other code than this command, or prints the remedy.
+
+A restart needs all of these:
+
+- The agent is this user's, and runs in the background or as the service.
+- This installation supersedes the agent's, so two that share a home do not take turns.
+- The new agent would run this code, and its libraries load.
+- The mesh is idle.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from meshinfer.base.build import InstalledBuild, build_version
+from meshinfer.base.errors import MeshinferError
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.agents import background
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.output.terminal import err, warn_of_cause, with_home
+from meshinfer.system.processes import DEVNULL, has_ended, start_child
+from meshinfer.transport.home_lock import api_of, build_of, pid_of
+
+_QUIET_SECONDS = 6.0
+"""Cards show the responses and pulls of other laptops up to this much later."""
+_POLL_SECONDS = 0.5
+_TRIAL_SECONDS = 120.0
+_TRIAL = """import sys
+from meshinfer.base.build import build_version
+if build_version() != sys.argv[1]: sys.exit(1)
+import meshinfer.agent"""
+_BUSY = (
+    "It may be serving a request or a pull. The next command restarts it once it is idle, `meshinfer restart` at once."
+)
+
+
+def update_agent(home: Path, *, takes_over: bool = False) -> None:
+    """Restart the home's agent if it runs other code, or warn. With `takes_over`, also that of any other installation.
+
+    Raises:
+        MeshinferError: the agent does not end, or does not start again.
+    """
+    home = home.absolute()
+    if not _stale_builds(home):
+        return
+    with background.start_lock(home):
+        if not (builds := _stale_builds(home)):  # another command has restarted it
+            return
+        running, installed = builds
+        difference = _difference(running.version, installed.version)
+        if remedy := _obstacle(home, running, installed, takes_over):
+            warn_of_cause(with_home(f"{difference} {remedy}", home))
+            return
+        had_others = _has_others(home)
+        if not _stays_idle(home, _QUIET_SECONDS if had_others else 0.0):
+            warn_of_cause(with_home(f"{difference} {_BUSY}", home))
+            return
+        err.print(f"{difference} Restarting it.", style="dim", soft_wrap=True)
+        url = background.restart_agent(home, keeps_port=True)
+        if had_others:  # otherwise the command would miss their models
+            background.await_others(url, background.api_key_of(home))
+
+
+def warn_of_other_version(url: str, api_key: str) -> None:
+    """Warn if the agent at `url`, whose home is unknown, runs other code."""
+    with suppress(MeshinferError, KeyError):
+        running = get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["version"]
+        if running != (installed := build_version()):
+            warn_of_cause(f"{_difference(running, installed)} Restart it, or name its home with --home.")
+
+
+def _stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
+    """The agent's build and this command's, if an agent serves and they differ."""
+    if not api_of(home) or (running := build_of(home)) is None:
+        return None
+    installed = InstalledBuild.current(running)
+    return (running, installed) if installed.differs_from(running) else None
+
+
+def _difference(running: str, installed: str) -> str:
+    if running == installed:
+        return "The agent runs on a Python that has been replaced."
+    return f"The agent runs {running or 'an earlier version'}, but this is meshinfer {installed}."
+
+
+def _obstacle(home: Path, running: InstalledBuild, installed: InstalledBuild, takes_over: bool) -> str:
+    """Why this command must not restart the agent, and the remedy; empty if it may."""
+    if not _is_this_users(home):
+        return "Restart it as the user who started it."
+    service = background.service_of(home)
+    if service is None and not background.runs_in_background(home):
+        return "To restart it, press Ctrl-C in its terminal and repeat `meshinfer up`."
+    switch = "repeat `meshinfer service install` with its options" if service else "run `meshinfer restart`"
+    if not takes_over and not installed.supersedes(running):
+        return f"It belongs to the installation in {running.package}. To restart it with this one, {switch}."
+    try:
+        settings_of(home)
+    except MeshinferError as error:
+        return f"It cannot be restarted: {error}"
+    if background.is_busy(home):
+        return _BUSY
+    python = service.command()[0] if service else sys.executable
+    environment = background.environment_of(home) if service else background.restart_environment(home)
+    if not _would_run(python, environment, home, installed.version):
+        return f"{python} cannot restart it with this version. Complete the installation, then {switch}."
+    return ""
+
+
+def _is_this_users(home: Path) -> bool:
+    """Whether a restart would keep the agent's user and its variables."""
+    try:
+        agent = psutil.Process(pid_of(home))
+        return agent.username() == psutil.Process().username() and bool(agent.environ())
+    except psutil.Error:
+        return False
+
+
+def _would_run(python: str, environment: Mapping[str, str], home: Path, version: str) -> bool:
+    """Whether this Python imports the agent of `version`. After `git pull` alone, a new library may be missing."""
+    command = [python, "-P", "-c", _TRIAL, version]
+    try:
+        trial, _ = start_child(command, env=environment, cwd=home, stdout=DEVNULL, stderr=DEVNULL)
+    except OSError:
+        return False
+    with err.status("checking the new version …"):
+        if not has_ended(trial, _TRIAL_SECONDS):
+            trial.kill()
+    return trial.wait() == 0
+
+
+def _has_others(home: Path) -> bool:
+    try:
+        return len(get(api_of(home) or "", background.api_key_of(home), "/topology")["nodes"]) > 1
+    except MeshinferError:
+        return True
+
+
+def _stays_idle(home: Path, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    with err.status("checking that the agent is idle …"):
+        while not background.is_busy(home):
+            if time.monotonic() >= deadline:
+                return True
+            time.sleep(_POLL_SECONDS)
+    return False

@@ -1,0 +1,223 @@
+"""The options of `meshinfer up`: a few of its own, and the flags that `config.Settings` declares.
+
+typer reads options from a function's signature, so this module builds that signature.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from inspect import Parameter, Signature
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
+
+import typer
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agents.pins import models_to_pin, pins_at_hand
+from meshinfer.cli.configuration.settings import (
+    format_value,
+    has_unit,
+    kinds,
+    parse_item,
+    parse_value,
+    shown_name,
+    with_values,
+)
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.options import App, HomeOption, memory_text, model_name, peer_addresses, reads, time_setting
+from meshinfer.config import SPECS, Settings
+from meshinfer.system.file_names import typed_path
+
+_FLAGS = {field: spec.flag for field, spec in SPECS.items() if spec.flag}
+_RELEASED_ORDER = (
+    "home", "name", "mesh_key_file", "open_mesh", "port", "peer", "no_discovery", "loopback", "trust_lan", "api_host",
+    "api_port", "api_key", "api_without_key", "allow_origin", "allow_host", "memory", "context", "concurrency",
+    "activations", "keep_alive", "pin", "leave_at_battery", "assignments", "as_json", "with_stdin", "verbose",
+    "models_dir", "gpus", "stay_awake", "kv_cache", "engine", "disk_cache", "disk_cache_size", "disk_cache_age",
+    "fetch_image_urls",
+)  # fmt: skip
+"""The positional arguments of `up`. Newer options follow as keyword-only arguments, and need no entry."""
+_OWN_PARSERS: Mapping[str, Callable[[str], Any] | None] = {
+    "memory_limit_bytes": memory_text,
+    "keep_alive_seconds": time_setting,
+    "pinned_models": model_name,  # also a part of a name
+    "peers": None,  # one value may hold several addresses, and the agent checks them
+}
+"""Flags that do not read their value as the settings file does."""
+
+
+@dataclass(frozen=True)
+class UpOptions:
+    """One command line of `meshinfer up`."""
+
+    flags: Mapping[str, Any]
+    """The values of the given flags, by field of `Settings`."""
+    home: HomeOption = None
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="NAME=VALUE",
+            rich_help_panel="This machine",
+            help="Any setting that `meshinfer config list` shows, such as request_queue_limit=128. Can be repeated.",
+        ),
+    ] = None
+    as_json: Annotated[
+        bool, typer.Option("--json", help="After the start, print its details as one line of JSON, for scripts.")
+    ] = False
+    with_stdin: Annotated[
+        bool,
+        typer.Option(
+            # For programs that start agents: if they are killed, their agents end too.
+            "--end-with-stdin",
+            hidden=True,
+            help="Leave when standard input ends.",
+        ),
+    ] = False
+    verbose: Annotated[
+        int, typer.Option("--verbose", "-v", count=True, show_default=False, help="Log more. Twice: log everything.")
+    ] = 0
+
+    @property
+    def pins(self) -> Sequence[str]:
+        """The names after `--pin`, which add to the stored ones."""
+        return self.flags.get("pinned_models", ())
+
+    def settings(self) -> Settings:
+        """The home's settings, overridden by the flags and then by `--set`."""
+        settings = settings_of(self.home)
+        pinned = pins_at_hand(self.home, [*settings.pinned_models, *models_to_pin(self.home, self.pins)])
+        for field, value in self.flags.items():
+            settings = _with_flag(settings, field, value)
+        return _with_texts(replace(settings, pinned_models=pinned), self.assignments or (), "--set")
+
+
+def with_up_options(run: Callable[[UpOptions], None]) -> Callable[..., None]:
+    """`run` as a command, with one argument for each option."""
+    signature = _signature()
+
+    def command(*positional: Any, **named: Any) -> None:
+        run(_options_of(signature.bind(*positional, **named).arguments))
+
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(command, attribute, getattr(run, attribute))
+    command.__signature__ = signature  # pyright: ignore[reportFunctionMemberAccess]
+    command.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
+    return command
+
+
+def parse_up_options(words: Sequence[str]) -> UpOptions:
+    """Parse a command line as `up` would, without running it. Raises typer's usage errors."""
+    app = App(add_completion=False)
+    app.command("up")(with_up_options(lambda _: None))
+    return _options_of(typer.main.get_command(app).make_context("meshinfer up", [*words]).params)
+
+
+def flag_names(field: str) -> tuple[str, ...]:
+    """The spellings of a setting's flag, as typer takes them. Empty if it has none."""
+    if field not in _FLAGS:
+        return ()
+    name = shown_name(field).replace("_", "-")
+    return _FLAGS[field].names or (f"--{name}/--no-{name}" if kinds()[field] is bool else f"--{name}",)
+
+
+# --- from declarations to options ---------------------------------------------------------------
+
+
+@cache
+def _signature() -> Signature:
+    own = get_type_hints(UpOptions, include_extras=True)
+    found = {name: (hint, getattr(UpOptions, name)) for name, hint in own.items() if name != "flags"}
+    found |= {_argument(field): (_annotation(field), _absent(field)) for field in _FLAGS}
+    parameters: list[Parameter] = []
+    for name in dict.fromkeys((*_RELEASED_ORDER, *found)):
+        annotation, default = found[name]
+        passed = Parameter.POSITIONAL_OR_KEYWORD if name in _RELEASED_ORDER else Parameter.KEYWORD_ONLY
+        parameters.append(Parameter(name, passed, default=default, annotation=annotation))
+    return Signature(parameters, return_annotation=None)
+
+
+def _argument(field: str) -> str:
+    """The flag's name as an argument of `up`."""
+    name = flag_names(field)[0].removeprefix("--").replace("-", "_")
+    return field if kinds()[field] is bool and not name.startswith("no_") else name
+
+
+def _is_one_way(field: str) -> bool:
+    return kinds()[field] is bool and bool(_FLAGS[field].names)
+
+
+def _absent(field: str) -> object:
+    """The value of a flag that is not given. An empty `--name` keeps the stored name."""
+    return False if _is_one_way(field) else "" if field == "name" else None
+
+
+def _annotation(field: str) -> Any:
+    spec, flag, kind = SPECS[field], _FLAGS[field], kinds()[field]
+    checks: dict[str, Any] = {}
+    if flag.repeats:
+        kind, checks = list[str], {"parser": reads(partial(parse_item, field), flag.metavar)}
+    elif _is_text(field):
+        kind = str
+    elif kind is Path:
+        checks = {"file_okay": False} if field.endswith("_dir") else {"exists": True, "dir_okay": False}
+    elif field.endswith("_tokens"):
+        checks = {"parser": reads(partial(parse_value, field), flag.metavar)}
+    elif kind in {int, float}:
+        checks = {"min": spec.minimum, "max": spec.maximum if spec.maximum < math.inf else None}
+    if field in _OWN_PARSERS:
+        checks = {"parser": _OWN_PARSERS[field]}
+    option = typer.Option(
+        *flag_names(field),
+        rich_help_panel=flag.panel,
+        help=flag.help.replace("{variable}", spec.variable) + (" Can be repeated." if flag.repeats else ""),
+        metavar=flag.metavar or "|".join(get_args(kinds()[field])) or None,
+        show_default=flag.default or _default_text(field) or False,
+        envvar=spec.variable if spec.is_secret else None,  # for the help: other users can read a command line
+        **checks,
+    )
+    return Annotated[kind | None, option]
+
+
+def _default_text(field: str) -> str:
+    default = getattr(Settings, field)
+    if isinstance(default, bool):
+        return "" if _is_one_way(field) else "on" if default else "off"
+    return format_value(field, default) if default is None or _is_text(field) else str(default)
+
+
+def _is_text(field: str) -> bool:
+    """Whether typer has no type for a setting, so that `settings.parse_value` reads it."""
+    return has_unit(field) or get_origin(kinds()[field]) in {Literal, tuple}
+
+
+# --- from options to settings -------------------------------------------------------------------
+
+
+def _options_of(arguments: Mapping[str, Any]) -> UpOptions:
+    own = dict(arguments)
+    values = {field: own.pop(_argument(field), None) for field in _FLAGS}
+    return UpOptions({field: value for field, value in values.items() if value not in (None, _absent(field))}, **own)
+
+
+def _with_flag(settings: Settings, field: str, value: Any) -> Settings:
+    if _FLAGS[field].repeats:
+        value = (peer_addresses(value) if field == "peers" else tuple(value)) or getattr(settings, field)
+    elif _is_text(field) and not isinstance(value, float):  # `time_setting` has parsed a float already
+        return _with_texts(settings, [f"{field}={value}"], flag_names(field)[0])
+    elif _is_one_way(field):
+        value = not getattr(Settings, field)
+    elif field.endswith("_dir"):
+        value = Path(typed_path(str(value))).expanduser().absolute()
+    changes: dict[str, Any] = {field: value}
+    return replace(settings, **changes)
+
+
+def _with_texts(settings: Settings, assignments: Sequence[str], option: str) -> Settings:
+    try:
+        return with_values(settings, assignments)
+    except BadInput as error:
+        raise typer.BadParameter(str(error), param_hint=option) from error

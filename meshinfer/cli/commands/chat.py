@@ -1,0 +1,348 @@
+"""`meshinfer chat` and `meshinfer run`: ask one question, or hold a conversation.
+
+`run` first provides what is missing: it starts the agent and pulls the model.
+
+An embedding model prints the vector of the text instead.
+
+Standard input can hold a text or an image to ask about:
+
+    meshinfer chat MODEL "What is this?" < photo.jpg             image, then question
+    cat report.txt | meshinfer chat MODEL "Summarise this."      text, then question
+    meshinfer chat MODEL - < question.txt                        text alone
+    while read -r line; do meshinfer chat MODEL "$line"; done < questions.txt
+                                                                 not read: the file belongs to the loop
+
+Programs often start commands with a pipe that stays open and silent. So if there is a question, input must begin within
+SILENT_SECONDS. After `-` there is no time limit.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from meshinfer.base.decoding import decode_text, is_misread
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import post_and_wait
+from meshinfer.cli.agents.agent_lookup import agent_url, embedders, meant_model, model_capabilities
+from meshinfer.cli.agents.instances import engine_wishes
+from meshinfer.cli.conversation.prompt_images import image_format, refuse_missing_images, user_message
+from meshinfer.cli.conversation.streaming import (
+    CONTINUATION_TOKENS,
+    REPAIR,
+    Answer,
+    Dials,
+    Message,
+    Page,
+    ask_model,
+    keep_loaded,
+    reserve,
+    show_answer,
+    terminal_page,
+)
+from meshinfer.cli.engine.extras import offering_extra
+from meshinfer.cli.options import (
+    ApiKeyOption,
+    ApiOption,
+    ConcurrencyOption,
+    ContextOption,
+    EngineOption,
+    ExpertsOnDiskOption,
+    HomeOption,
+    JsonOption,
+    KvCacheOption,
+    ModelArgument,
+    VerboseOption,
+    home_or_default,
+    model_or_path,
+    time_limit,
+)
+from meshinfer.cli.output.terminal import out, print_json, warn
+from meshinfer.cli.shell_completion import runnable_models
+from meshinfer.system.terminal import has_input, is_terminal
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+__all__ = ["CONTINUATION_TOKENS", "REPAIR", "Answer", "Dials", "Message", "Page", "ask_model", "chat", "run"]
+
+_Prompt = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="PROMPT",
+        help="One question, with the paths of any images. Piped text or a piped image is put before it; - stands for "
+        "standard input. Without both, a conversation starts.",
+    ),
+]
+_System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="System prompt.")]
+_MaxTokens = Annotated[int | None, typer.Option("--max-tokens", min=1, help="Maximum length of a response, in tokens.")]
+_Temperature = Annotated[
+    float | None,
+    typer.Option(
+        "--temperature",
+        min=0,
+        show_default="that of its Modelfile, or 0",
+        help="0 selects greedy decoding, which suits small models. Reasoning models need about 0.6.",
+    ),
+]
+_Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same response, near ties aside.")]
+_Format = Annotated[
+    str | None,
+    typer.Option(
+        "--format", metavar="json|SCHEMA", help="Structured output: any JSON object, or one that matches a JSON schema."
+    ),
+]
+_KeepAlive = Annotated[
+    float | None,
+    typer.Option(
+        "--keepalive",
+        "--keep-alive",
+        parser=time_limit,
+        metavar="DURATION",
+        help="Unload the model after this time without requests, such as 5m. 0: after the response. -1: no limit.",
+    ),
+]
+
+SILENT_SECONDS = 10.0
+_STDIN = "-"
+
+
+@dataclass(frozen=True, slots=True)
+class CommandInput:
+    """The arguments of a command, and what its standard input holds."""
+
+    typed: str
+    piped: str = ""
+    image: bytes = b""
+    words: tuple[str, ...] = ()
+    """The arguments of `typed`."""
+
+    @property
+    def text(self) -> str:
+        return "\n\n".join(part for part in (self.piped, self.typed) if part.strip())
+
+
+def chat(
+    model: ModelArgument,
+    prompt: _Prompt = None,
+    system: _System = None,
+    max_tokens: _MaxTokens = None,
+    temperature: _Temperature = None,
+    context: ContextOption = None,
+    concurrency: ConcurrencyOption = None,
+    seed: _Seed = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
+    answer_format: _Format = None,
+    keep_alive: _KeepAlive = None,
+    kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
+) -> None:
+    """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
+    options = _format_options(answer_format)
+    url = agent_url(api, home)
+    question = read_question(prompt or [])
+    dials = Dials(url, api_key, meant_model(url, api_key, model).name, max_tokens, temperature, seed)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive, prefers_greedy=True)
+    if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
+        reserve(dials, context, concurrency, kv_cache, engines)
+    if dials.model in embedders(url, api_key):
+        _embed(dials, question, as_json=as_json)
+    else:
+        _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+
+
+def run(
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODEL",
+            parser=model_or_path,
+            autocompletion=runnable_models,
+            help="A name from `meshinfer models list` or a part of one, `owner/name` of the hub, a directory or a GGUF file.",
+        ),
+    ],
+    prompt: _Prompt = None,
+    system: _System = None,
+    max_tokens: _MaxTokens = None,
+    temperature: _Temperature = None,
+    context: ContextOption = None,
+    concurrency: ConcurrencyOption = None,
+    seed: _Seed = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
+    answer_format: _Format = None,
+    keep_alive: _KeepAlive = None,
+    kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
+) -> None:
+    """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
+    from meshinfer.cli.conversation.autostart import preload, provide_agent, provide_model
+    from meshinfer.planning.files.model_form import form_for
+
+    options = _format_options(answer_format)
+    only_loads = prompt == [""]  # as in Ollama
+    if only_loads and _is_redirected():
+        warn("An empty question only loads the model. To ask what standard input holds, write - instead.")
+    question = None if only_loads else read_question(prompt or [])
+    url = provide_agent(api, home, api_key)
+    model = provide_model(
+        model, url, api_key, home, must_fit=not experts_on_disk, form=form_for(engine), experts_on_disk=experts_on_disk
+    )
+    dials = Dials(url, api_key, model, max_tokens, temperature, seed)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive, prefers_greedy=True)
+    engines = engine_wishes(engine, experts_on_disk)
+
+    def load_and_talk() -> None:
+        if engines or (context, concurrency, kv_cache) != (None, None, None):
+            reserve(dials, context, concurrency, kv_cache, engines)
+        if model in embedders(url, api_key):
+            if only_loads:
+                preload(dials)
+                keep_loaded(dials, "/api/embed")
+            else:
+                _embed(dials, question, as_json=as_json)
+            return
+        if question is None:
+            preload(dials)
+            if only_loads or keep_alive:  # 0 waits for the first response
+                keep_loaded(dials)
+        if not only_loads:
+            _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+
+    if api:  # the agent may be on another machine
+        load_and_talk()
+    else:
+        offering_extra(load_and_talk, home_or_default(home), api_key)
+
+
+def _format_options(answer_format: str | None) -> dict[str, Any]:
+    """The fields of a request for `--format`."""
+    if not answer_format:
+        return {}
+    if answer_format.lower() == "json":
+        return {"response_format": {"type": "json_object"}}
+    with suppress(ValueError, RecursionError):
+        schema = json.loads(answer_format)
+        if answer_format.lstrip().startswith("{"):
+            return {"response_format": {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}}
+    raise typer.BadParameter("expected json, or the text of a JSON schema", param_hint="--format")
+
+
+def _embed(dials: Dials, question: CommandInput | None, *, as_json: bool) -> None:
+    """Print the vector of a text, as Ollama does."""
+    if "rerank" in model_capabilities(dials.url, dials.api_key).get(dials.model, ()):
+        raise BadInput(f"{dials.model} is a reranker", do=f"post a query and documents to {dials.url}/v1/rerank")
+    if question is None or question.image:
+        raise BadInput(
+            f"{dials.model} only computes embeddings of texts", do=f'give it a text: `meshinfer run {dials.model} "…"`'
+        )
+    result = post_and_wait(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
+    for warning in result.get("warnings", ()):
+        warn(f"Warning: {warning}.")
+    if as_json:
+        print_json(result)
+    else:
+        out.file.write(json.dumps(result["embeddings"][0], separators=(",", ":")) + "\n")
+    keep_loaded(dials, "/api/embed")
+
+
+def _talk(
+    dials: Dials, system: str | None, question: CommandInput | None, home: Path | None, *, as_json: bool, verbose: bool
+) -> None:
+    messages: list[Message] = [{"role": "system", "content": system}] if system else []
+    if question is None:
+        from meshinfer.cli.conversation.repl import converse
+
+        converse(dials, messages, home, verbose=verbose)
+        return
+    if len(question.words) == 1 or any(" " in word for word in question.words):  # not the words of one sentence
+        refuse_missing_images(dials, question.words)
+    messages.append(user_message(dials, question.typed, question.piped, question.image))
+    if as_json:
+        print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))
+    else:
+        show_answer(dials, messages, terminal_page())
+
+
+def read_question(words: Sequence[str]) -> CommandInput | None:
+    """What to ask: the arguments, and piped text or a piped image. None if there is neither, and a person at the terminal.
+
+    Raises:
+        BadInput: there is nothing to ask, or standard input is neither text nor an image.
+    """
+    asked = [_text(os.fsencode(word), "the question") for word in words]
+    reads_stdin = _STDIN in (asked[:1] + asked[-1:])
+    if reads_stdin:
+        asked = asked[1:] if asked[0] == _STDIN else asked[:-1]
+    question = " ".join(asked)
+    if reads_stdin or not question.strip():
+        if not reads_stdin and is_terminal(sys.stdin):
+            return None
+    elif not _brings_text():
+        return CommandInput(question, words=tuple(asked))
+    content = sys.stdin.buffer.read()
+    if image_format(content):
+        return CommandInput(question, image=content, words=tuple(asked))
+    piped = _text(content, "standard input")
+    if not (piped.strip() or question.strip()):
+        raise BadInput(
+            "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
+        )
+    if not piped.strip() and (reads_stdin or _is_redirected()):
+        warn("Standard input is empty: asking without it.")
+    return CommandInput(question, piped.rstrip("\n") if question else piped, words=tuple(asked))
+
+
+def _is_redirected() -> bool:
+    """Whether standard input is a file or a pipe."""
+    with suppress(OSError, ValueError, AttributeError):
+        return stat.S_IFMT(os.fstat(sys.stdin.fileno()).st_mode) in (stat.S_IFREG, stat.S_IFIFO)
+    return False
+
+
+def _brings_text() -> bool:
+    """Whether standard input has a text for the question."""
+    try:
+        number = sys.stdin.fileno()
+        kind = os.fstat(number).st_mode
+    except (OSError, ValueError, AttributeError):  # closed, or replaced by a program that calls us
+        return sys.stdin is not None and not sys.stdin.closed
+    if stat.S_ISREG(kind):
+        return os.lseek(number, 0, os.SEEK_CUR) == 0
+    if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):  # a terminal or /dev/null
+        return False
+    ready = has_input(number, SILENT_SECONDS)
+    if not ready:
+        warn(
+            f"Standard input was silent for {SILENT_SECONDS:.0f} s: asking without it. "
+            "`meshinfer chat MODEL - QUESTION` waits for it."
+        )
+    return bool(ready)
+
+
+def _text(content: bytes, what: str) -> str:
+    text = decode_text(content)
+    if "\0" in text or text.startswith("%PDF-"):
+        raise BadInput(f"{what} is not text", do="extract its text first, for example with `pdftotext`")
+    if is_misread(content):
+        warn(
+            f"The encoding of {what} is unknown, so its letters may be wrong. Convert it to UTF-8, for example with `iconv`."
+        )
+    return text

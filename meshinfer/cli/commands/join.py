@@ -1,0 +1,165 @@
+"""`meshinfer join` and `meshinfer invite`: store and print an invitation to a mesh."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.text import Text
+
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.cli.agents.invitations import own_addresses, print_invitation, warn_of_removal, warn_of_wsl_nat
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
+from meshinfer.cli.output.terminal import err, print_json, with_home
+from meshinfer.transport.home_lock import agent_runs, api_of
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+_SECONDS_PER_ADDRESS = 3.0
+"""How much longer `join` waits for each address of an invitation: the agent dials them in turn."""
+
+
+def join(
+    code: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="CODE",
+            help="The code that `meshinfer up` or `meshinfer invite` shows on another laptop, with or without its addresses.",
+        ),
+    ],
+    home: HomeOption = None,
+) -> None:
+    """Join a mesh. Needed once on each laptop. An idle agent in the background moves to that mesh at once."""
+    from meshinfer.cli.agents.background import is_busy, restart_agent, runs_in_background
+    from meshinfer.transport import mesh_key
+
+    place = home_or_default(home).absolute()
+    before = None
+    with suppress(BadInput):  # a damaged file is replaced
+        before = mesh_key.remembered_code(place)
+    joined = mesh_key.join(place, " ".join(code))
+    assert joined.code is not None
+    warn_of_wsl_nat()
+    if (url := api_of(place)) and _follows_invitations(place, joined.code.reveal()):
+        err.print("Stored. The running agent is already in this mesh.")
+        _report_others(url, home, joined.addresses)
+        return
+    overriding = _overriding_mesh(place)
+    moves = runs_in_background(place) and not overriding
+    if moves and not is_busy(place):
+        err.print("Stored. Restarting the agent in the background, so that it joins this mesh.")
+        _report_others(restart_agent(place), home, joined.addresses)
+        return
+    err.print(with_home("Stored. From now on `meshinfer up` and `meshinfer run` join this mesh.", home), soft_wrap=True)
+    if overriding:
+        warning = f"The agent uses another mesh as long as {overriding} is set."
+    elif agent_runs(place) and before != joined.code:
+        until = "`meshinfer restart`, because it is serving requests" if moves else "it is restarted"
+        warning = f"The running agent stays in its mesh until {until}."
+    else:
+        return
+    err.print(with_home(warning, home), style="yellow", soft_wrap=True)
+
+
+def _agents_invitation(home: Path) -> dict[str, Any]:
+    """The running agent's `/invitation`; empty if no agent gives one."""
+    from meshinfer.cli.agent_client import post
+    from meshinfer.cli.agents.background import api_key_of
+
+    if url := api_of(home):
+        with suppress(MeshinferError):
+            return post(url, api_key_of(home), "/invitation", {})
+    return {}
+
+
+def _follows_invitations(home: Path, code: str) -> bool:
+    """Whether the agent is in the mesh of `code`, and of a release that dials stored addresses."""
+    own = _agents_invitation(home)
+    return "invitation" in own and own["join_code"] == code
+
+
+def _report_others(url: str, home: Path | None, addresses: Sequence[str]) -> None:
+    from meshinfer.cli.agents.background import DISCOVERY_SECONDS, api_key_of, await_others
+    from meshinfer.transport.invitation import UNANSWERED_ADVICE
+
+    seconds = DISCOVERY_SECONDS + _SECONDS_PER_ADDRESS * len(addresses)
+    if others := await_others(url, api_key_of(home_or_default(home)), seconds):
+        text = f"Joined {', '.join(others)}."
+    elif addresses:
+        text = f"No laptop of this mesh answers at {', '.join(addresses)} yet; the agent keeps trying. {UNANSWERED_ADVICE}."
+    else:
+        text = "No other laptop of this mesh answers yet. If one runs, `meshinfer doctor` looks for the cause."
+    err.print(Text(with_home(text, home)), soft_wrap=True)
+
+
+def _overriding_mesh(home: Path) -> str:
+    """The setting or variable that overrides the stored join code, or ""."""
+    from meshinfer.cli.agents.background import environment_of
+    from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
+
+    settings = settings_of(home)
+    given = {
+        "the setting open_mesh": settings.open_mesh,
+        "the setting mesh_key_file": settings.mesh_key_file,
+        JOIN_CODE_VARIABLE: environment_of(home).get(JOIN_CODE_VARIABLE),
+    }
+    return next((name for name, value in given.items() if value), "")
+
+
+def invite(
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--address",
+            metavar="HOST[:PORT]",
+            help="Use this instead of the laptop's own addresses, such as a host name or a forwarded port. Can be repeated.",
+        ),
+    ] = None,
+) -> None:
+    """Print this mesh's join code and the commands for other laptops, with this laptop's addresses."""
+    from meshinfer.transport import mesh_key
+    from meshinfer.transport.addresses import port_of
+    from meshinfer.transport.invitation import format_invitation
+
+    place = home_or_default(home)
+    stored = mesh_key.remembered_code(place)
+    # A code from the environment or from a key file is not stored.
+    code = stored.reveal() if stored else _agents_invitation(place).get("join_code")
+    if code is None:
+        raise Refused(
+            f"{place} belongs to no mesh yet", do="`meshinfer up` creates one, `meshinfer join CODE` joins one"
+        )
+    if stored and os.environ.get(mesh_key.JOIN_CODE_VARIABLE):
+        warning = f"{mesh_key.JOIN_CODE_VARIABLE} is set, so `meshinfer up` uses that code instead of this one."
+        err.print(with_home(warning, home), style="yellow", soft_wrap=True)
+    own = own_addresses(place)
+    addresses = [_with_port(each, port_of(own)) for each in address] if address else own
+    if as_json:
+        more = {"invitation": format_invitation(code, addresses), "addresses": addresses} if addresses else {}
+        print_json({"join_code": code, **more})
+    else:
+        print_invitation(code, addresses)
+        if not agent_runs(place):
+            then = "others can join" if addresses else "this line also has its addresses"
+            err.print(
+                with_home(f"No agent runs here. After `meshinfer up`, {then}.", home), style="dim", soft_wrap=True
+            )
+    warn_of_removal(place)
+    warn_of_wsl_nat()
+
+
+def _with_port(text: str, port: int) -> str:
+    from meshinfer.transport.addresses import format_address
+    from meshinfer.transport.invitation import read_address
+
+    if address := read_address(text) or read_address(format_address(text.strip("[]"), port)):
+        return address
+    expected = "HOST or HOST:PORT" if port else "HOST:PORT, because no agent has run here yet"
+    raise BadInput(f"--address {text[:120]!r} is not an address", expected=expected)

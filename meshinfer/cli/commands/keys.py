@@ -1,0 +1,86 @@
+"""`meshinfer keys`: keys for people and programs that may use the mesh, but not administer it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Annotated
+from urllib.parse import quote
+
+import typer
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import delete, get, post
+from meshinfer.cli.agents.agent_lookup import agent_url
+from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
+from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, warn, with_home
+from meshinfer.system.terminal import keeps_unicode
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+app = App(
+    rich_markup_mode="markdown",
+    no_args_is_help=True,
+    help="Keys for clients. A key allows inference at every node, but no administration.",
+)
+
+_Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key, such as `phone`.")]
+
+
+@app.command()
+def add(
+    name: _Name, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+) -> None:
+    """Make a key and print it. It is not shown again."""
+    answer = post(agent_url(api, home), api_key, "/keys", {"name": name})
+    if as_json:
+        print_json({field: value for field, value in answer.items() if field != "qr"})
+        return
+    out.print(answer["key"], soft_wrap=True)
+    if not answer["urls"]:
+        steps = "" if api_key else "`meshinfer config set api_key`, "
+        steps += "`meshinfer config set api_host 0.0.0.0` and `meshinfer restart`"
+        err.print("It is not shown again.")
+        warn(with_home(f"Other machines cannot reach the API of any node yet. To open this one, run {steps}.", home))
+        if not api_key:
+            warn("Also set api_key before you use a proxy or a tunnel: its users may otherwise get the owner's rights.")
+        return
+    err.print(printable(f"It is not shown again. It works at {', '.join(answer['urls'])}."), soft_wrap=True)
+    if err.is_terminal and keeps_unicode(err.file):
+        import segno
+
+        err.print("To chat on a phone, scan this:")
+        segno.make_qr(answer["link"]).terminal(sys.stderr, compact=True)
+
+
+@app.command("list")
+def list_keys(
+    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+) -> None:
+    """List the keys by name."""
+    answer = get(agent_url(api, home), api_key, "/keys")
+    if as_json:
+        print_json(answer)
+    elif answer["keys"]:
+        table = Table("NAME", "CREATED")
+        for key in answer["keys"]:
+            table.add_row(printable(key["name"]), time.strftime("%Y-%m-%d %H:%M", time.localtime(key["created"])))
+        out.print(table, crop=False)
+    else:
+        err.print(with_home("There are no keys. `meshinfer keys add NAME` makes one.", home), soft_wrap=True)
+
+
+@app.command()
+def remove(
+    name: _Name, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+) -> None:
+    """Remove a key on all nodes."""
+    if "/" in name or not name.strip(". "):  # it would be another path
+        raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
+    answer = delete(agent_url(api, home), api_key, f"/keys/{quote(name, safe='')}")
+    if as_json:
+        print_json(answer)
+        return
+    err.print(printable(f"Removed the key {answer['name']}."), soft_wrap=True)
+    if answer["unreached"]:
+        warn(f"It still works at {', '.join(answer['unreached'])}, until that is in contact with the mesh again.")

@@ -1,0 +1,158 @@
+"""`meshinfer load`: places a model and loads it now, instead of at its first request. Or repeats a saved placement."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import given
+from meshinfer.cli.agents.agent_lookup import agent_url, mesh_model
+from meshinfer.cli.agents.instances import (
+    Loader,
+    engine_wishes,
+    has_engine,
+    has_format,
+    is_same_placement,
+    kv_cache_note,
+)
+from meshinfer.cli.options import (
+    ActivationsOption,
+    ApiKeyOption,
+    ApiOption,
+    ChannelOption,
+    ConcurrencyOption,
+    ContextOption,
+    DraftOption,
+    EngineOption,
+    ExpertsOnDiskOption,
+    HomeOption,
+    JsonOption,
+    KvCacheOption,
+    ModelArgument,
+    StrategyOption,
+    VerboseOption,
+)
+from meshinfer.cli.output.terminal import Steps, err, print_json, printable
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+
+def load(
+    model: ModelArgument,
+    placement: Annotated[
+        str | None,
+        typer.Option(
+            "--placement",
+            metavar="FILE",
+            help="Load it as saved with `meshinfer plan MODEL --json` (-: from standard input), or by the id of a placement.",
+        ),
+    ] = None,
+    context: ContextOption = None,
+    concurrency: ConcurrencyOption = None,
+    strategy: StrategyOption = None,
+    channel: ChannelOption = None,
+    draft: DraftOption = None,
+    activations: ActivationsOption = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
+    kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
+) -> None:
+    """Load a model now, and again after each restart of the agent, until `meshinfer unload`."""
+    options = context, concurrency, strategy, channel, activations, draft, kv_cache, engine, experts_on_disk or None
+    if placement is not None and any(each is not None for each in options):
+        raise BadInput(
+            "--placement with --context, --concurrency, --strategy, --channel, --activations, --kv-cache, --engine, "
+            "--experts-on-disk or --draft",
+            expected="--placement alone: it contains the others",
+        )
+    url = agent_url(api, home)
+    model = mesh_model(url, api_key, model)
+    draft = draft and mesh_model(url, api_key, draft)
+    loader = Loader(url, api_key, model, remembers=True)
+    with Steps() as steps:
+        if placement is None:
+            wish = {"model_id": model, "context": context, "concurrency": concurrency, "strategy": strategy}
+            wish |= given(draft=draft, channel=channel, kv_cache=kv_cache)  # agents of earlier releases lack these
+            engines = engine_wishes(engine, experts_on_disk)
+            wish |= engines
+            over = "libp2p" if channel == "direct" else channel
+            if activations == "auto":
+                activations = loader.best_encoding(wish)
+            wish |= given(activations=activations)
+
+            def suits(running: Any) -> bool:
+                if (strategy is not None and _has_ranks_on_one_node(running)) or not has_format(running, kv_cache):
+                    return False
+                if not has_engine(running, engines):
+                    return False
+                named_draft = None if running.get("auto_draft") else running.get("draft")
+                is_wanted = strategy in {None, running["strategy"]} and draft in {None, named_draft}
+                is_one_stage = running["seats"][0]["end"] == running["layer_count"]  # and sends no activations
+                has_encoding = activations in {None, running.get("activations", "exact")} or is_one_stage
+                has_channel = over in {None, running.get("channel", "libp2p")}
+                return _reserves(running, context, concurrency) and is_wanted and has_channel and has_encoding
+
+            instance = loader.ready(wish, suits, steps.tell)
+        else:
+            wanted = saved_placement(url, api_key, model, placement)
+            instance = loader.ready(
+                {"placement": wanted}, lambda running: is_same_placement(running, wanted), steps.tell
+            )
+    if as_json:
+        print_json(instance)
+    else:
+        err.print(f"{model} is ready on {loader.nodes_of(instance)}.", soft_wrap=True)
+        if verbose:
+            err.print(f"Instance {instance['instance_id']}, epoch {instance['epoch']}.")
+        used = instance["placement"].get("channel", "libp2p")
+        if used != "libp2p":
+            err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
+        if note := kv_cache_note(instance["placement"], kv_cache):
+            err.print(note, soft_wrap=True)
+        if any(seat.get("engine") == "llama" for seat in instance["seats"]):
+            err.print(
+                printable(f"It runs with {'; '.join(dict.fromkeys(seat['runs_on'] for seat in instance['seats']))}."),
+                soft_wrap=True,
+            )
+        if instance["placement"].get("mtp"):
+            err.print("An MTP head proposes draft tokens.")
+        elif instance["placement"].get("auto_draft"):
+            err.print(f"{instance['placement']['draft']} proposes draft tokens.", soft_wrap=True)
+        if draft is not None and instance["placement"].get("draft") != draft:
+            err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
+
+
+def saved_placement(url: str, api_key: str, model: str, named: str) -> Any:
+    """The placement in this file, or with this id.
+
+    Raises:
+        BadInput: there is none, or it is another model's.
+    """
+    from meshinfer.cli.bench.agent import Agent
+    from meshinfer.cli.bench.placing import placement_named, read_side
+    from meshinfer.cli.bench.report import Report
+
+    side = read_side(named)
+    if isinstance(side, str):
+        return placement_named(Agent(url, api_key), model, side)
+    found = side.placement if isinstance(side, Report) else side
+    if found["model_id"] != model:
+        raise BadInput(f"{named} has a placement of {found['model_id']}", expected=f"one of {model}")
+    return found
+
+
+def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:
+    if placement.get("embedder"):
+        return True
+    return context in {None, placement["context_tokens"]} and concurrency in {None, placement["concurrency"]}
+
+
+def _has_ranks_on_one_node(placement: Any) -> bool:
+    return len({(seat["node_id"], seat["start"]) for seat in placement["seats"]}) < len(placement["seats"])

@@ -1,0 +1,110 @@
+"""`meshinfer pause`, `resume` and `remove`: take a laptop out of the mesh's work, for a while or for good."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+from urllib.parse import quote
+
+import typer
+
+from meshinfer.base.errors import BadInput, MeshinferError, NotFound
+from meshinfer.base.units import format_wait
+from meshinfer.cli.agent_client import NoAgent, delete, get, given, request_and_wait
+from meshinfer.cli.agents.agent_lookup import agent_url
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, duration
+from meshinfer.cli.output.mesh_texts import warn_of_models
+from meshinfer.cli.output.terminal import err, print_json, printable, warn, with_home
+from meshinfer.system.terminal import is_terminal
+
+_YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+_MOVING = "moving layers to other nodes, finishing responses …"
+
+
+def pause(
+    seconds: Annotated[
+        float | None,
+        typer.Argument(metavar="DURATION", parser=duration, help="Such as 30m or 2h. Without it: until `resume`."),
+    ] = None,
+    yes: _YesOption = False,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Get this laptop's memory and processor back. Its layers move to other nodes, and it can still ask the mesh."""
+    if seconds == 0:
+        raise BadInput("a pause of 0 s", do="name a duration such as 30m, or none")
+    url = agent_url(api, home)
+    before = get(url, api_key, "/pause")
+    if not before["paused"] and warn_of_models(before, "this laptop") and not yes and is_terminal(sys.stdin):
+        _confirm("Pause anyway?")
+    with err.status(_MOVING):
+        answer = request_and_wait(url, api_key, "PUT", "/pause", given(seconds=seconds))
+    if as_json:
+        print_json(answer)
+    else:
+        end = f"for {format_wait(seconds)}, or until" if seconds else "until"
+        _say(f"Paused {end} `meshinfer resume`. This laptop can still ask the mesh.", home)
+
+
+def resume(
+    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+) -> None:
+    """End a pause, so that this laptop takes layers again."""
+    answer = delete(agent_url(api, home), api_key, "/pause")
+    if as_json:
+        print_json(answer)
+    else:
+        err.print("This laptop takes layers again.")
+
+
+def remove(
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The laptop's name, or the end of its id.")],
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for it to hand its layers over.")] = False,
+    yes: _YesOption = False,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Remove a laptop from the mesh, also a lost one, and change the join code. The other laptops follow by themselves."""
+    if not node.strip("./ "):
+        raise BadInput(f"{node!r} names no laptop", do="`meshinfer status` lists them")
+    try:
+        url = agent_url(api, home)
+        preview = get(url, api_key, f"/members/{quote(node, safe='')}")
+    except (NoAgent, NotFound) as error:  # other tools remove models with this word
+        advice = filter(None, (error.do, "To delete a model, use `meshinfer rm MODEL`"))
+        raise MeshinferError(error.what, do=". ".join(advice), **error.facts) from None
+    _warn_of(preview)
+    if not yes:
+        if not is_terminal(sys.stdin):
+            raise BadInput(f"removing {preview['name']} changes the join code", do="confirm that with --yes")
+        _confirm(f"Remove {preview['name']} and change the join code?")
+    with err.status(_MOVING if preview["is_present"] and not now else "changing the key …"):
+        answer = request_and_wait(url, api_key, "DELETE", f"/members/{preview['node_id']}{'?now=true' * now}")
+    if as_json:
+        print_json(answer)
+        return
+    _say(f"Removed {answer['name']}. The old code admits no new laptop; `meshinfer invite` shows the new one.", home)
+    if answer["away"]:
+        _say(f"Away, and updated on return: {', '.join(answer['away'])}.", home)
+    if answer["need_code"]:
+        warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
+
+
+def _warn_of(preview: Any) -> None:
+    warn_of_models(preview, preview["name"])
+    if preview["need_code"]:
+        warn(f"Last seen with an earlier release, and will need the new code: {', '.join(preview['need_code'])}.")
+
+
+def _confirm(question: str) -> None:
+    if not typer.confirm(printable(question), err=True):
+        raise typer.Exit(1)
+
+
+def _say(text: str, home: Path | None) -> None:
+    err.print(printable(with_home(text, home)), soft_wrap=True)

@@ -1,0 +1,165 @@
+"""`meshinfer create` and `cp`: names with their own settings, on existing weights."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshinfer.base.decoding import decode_text, is_misread
+from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.ids import digest_hex
+from meshinfer.cli.agent_client import delete, open_stream, post_and_wait
+from meshinfer.cli.agents.agent_lookup import meant_model, mesh_names, store_of
+from meshinfer.cli.model_files.pulling import get_model
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelArgument, home_or_default
+from meshinfer.cli.output.terminal import err, printable, warn
+from meshinfer.system.file_names import typed_path
+
+if TYPE_CHECKING:
+    from meshinfer.models.modelfile import Modelfile
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+_MAX_FILE_BYTES = 1024 * 1024
+
+_NewName = Annotated[str, typer.Argument(metavar="NAME", help="The new name, such as `clerk` or `clerk:v2`.")]
+
+
+def create(
+    name: _NewName,
+    file: Annotated[
+        str, typer.Option("--file", "-f", metavar="FILE", help="The Modelfile; `-` reads standard input.")
+    ] = "Modelfile",
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+) -> None:
+    """Create a model from a Modelfile: a system prompt, a template and parameters on existing weights. Every laptop knows it."""
+    from meshinfer.api.naming.model_names import own_name
+    from meshinfer.api.ollama.options import clamping_notes
+    from meshinfer.cli.conversation.autostart import is_home_agent, provide_agent, provide_model
+    from meshinfer.models.modelfile import WEIGHTS_ONLY
+    from meshinfer.models.sources.local_files import blob_digest
+
+    name = own_name(name)
+    modelfile, folder = _read(file)
+    for note in (*modelfile.notes, *clamping_notes(modelfile.settings.options)):
+        warn(note)
+    path, named = _path_in(modelfile, folder), modelfile.base.removesuffix(WEIGHTS_ONLY)
+    url, is_new = provide_agent(api, home, api_key), False
+    try:
+        # A file in the hub's cache keeps its repository's name. One of Ollama must not become one of Ollama's models.
+        if path and is_home_agent(url, home) and not (blob_digest(path) and path.suffix):
+            base, is_new = _store(path, home_or_default(home), api_key)
+        elif not path and (known := mesh_names(url, api_key).exact(named)):  # also unlisted weights
+            base = known.name
+        else:
+            base = provide_model(str(path or named), url, api_key, home)
+    except (BadInput, UnknownModel) as error:
+        raise BadInput(f"{modelfile.places['FROM']}: {error.what}", expected=error.expected, do=error.do) from error
+    settings, (template, renderer) = modelfile.settings, modelfile.settings.recipe or ("", "")
+    wish = {
+        "model": name,
+        "from": base + WEIGHTS_ONLY if path or named != modelfile.base else base,
+        "messages": [{"role": role, "content": content} for role, content in settings.messages],
+        "system": settings.system,
+        "template": template,
+        "renderer": renderer,
+        "license": settings.license,
+    }
+    post_and_wait(url, api_key, "/api/create", wish | {"parameters": settings.options, "stream": False})
+    if is_new:  # this only unlists the weights: they then go with the last name that needs them
+        delete(url, api_key, f"/models/{base}")
+    err.print(printable(f"Created {name} from {path or base}."), markup=False, soft_wrap=True)
+
+
+def copy(
+    model: ModelArgument, name: _NewName, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = ""
+) -> None:
+    """Give a model another name, such as one that a program insists on. This takes no space."""
+    from meshinfer.api.naming.model_names import own_name
+    from meshinfer.cli.conversation.autostart import provide_agent
+
+    name, url = own_name(name), provide_agent(api, home, api_key)
+    source = meant_model(url, api_key, model).name
+    with open_stream(url, api_key, "POST", "/api/copy", {"source": source, "destination": name}):  # it has no body
+        err.print(f"Copied {source} to {name}.", soft_wrap=True)
+
+
+def _read(file: str) -> tuple[Modelfile, Path]:
+    """The checked Modelfile, and the folder in which its relative paths begin."""
+    from meshinfer.api.parameters.model_defaults import check_modelfile
+    from meshinfer.models.modelfile import parse_modelfile
+
+    if file == "-":
+        called, folder, content = "standard input", Path(), sys.stdin.buffer.read(_MAX_FILE_BYTES + 1)
+    else:
+        path = Path(typed_path(file)).expanduser()
+        try:
+            path = _as_saved(path / "Modelfile" if path.is_dir() else path)
+            with path.open("rb") as opened:
+                called, folder, content = str(path), path.parent, opened.read(_MAX_FILE_BYTES + 1)
+        except OSError as error:
+            raise BadInput(f"{path} cannot be read: {error.strerror}", do="name the Modelfile with -f") from error
+    text = decode_text(content)
+    if len(content) > _MAX_FILE_BYTES or "\0" in text or text.startswith("{\\rtf"):
+        raise BadInput(f"{called} is not a Modelfile", expected="plain text with a line `FROM MODEL`")
+    if is_misread(content):
+        raise BadInput(f"the encoding of {called} is unknown", do="save it as UTF-8")
+    modelfile = parse_modelfile(text, called)
+    check_modelfile(modelfile)
+    _check_template(modelfile)
+    return modelfile, folder
+
+
+def _check_template(modelfile: Modelfile) -> None:
+    """Before the weights are copied or downloaded."""
+    from meshinfer.text.templates.ollama_templates import compiled_template
+
+    template, renderer = modelfile.settings.recipe or ("", "")
+    try:
+        if template and not renderer and "{%" not in template:  # the agent accepts the model's own Jinja
+            compiled_template(template)
+    except BadInput as error:
+        raise BadInput(f"{modelfile.places['TEMPLATE']}: {error.what}", do=error.do) from None
+
+
+def _as_saved(path: Path) -> Path:
+    """Notepad adds `.txt`, and Windows and macOS ignore the case."""
+    if path.exists():
+        return path
+    like = (each for each in path.parent.iterdir() if each.name.lower().removesuffix(".txt") == path.name.lower())
+    return min(like, default=path)
+
+
+def _path_in(modelfile: Modelfile, folder: Path) -> Path | None:
+    """The file or folder that FROM names; None if it names a model."""
+    from meshinfer.models.formats.filenames import CONFIG
+    from meshinfer.models.formats.gguf import is_gguf
+    from meshinfer.models.pull import is_path
+
+    path = (folder / Path(typed_path(modelfile.base)).expanduser()).absolute()
+    return path if is_path(modelfile.base) or is_gguf(path) or (path / CONFIG).is_file() else None
+
+
+def _store(path: Path, home: Path, api_key: str) -> tuple[str, bool]:
+    """The id of the model at `path`, and whether it is new. A changed file gets a new id: other names may need the old one."""
+    from meshinfer.models.ollama_names import id_part
+    from meshinfer.models.progress import ProgressObserver
+    from meshinfer.models.sources.choice import ChangingSource, is_same_place, locate, source_at
+
+    file_name = path.resolve().name.removesuffix(".gguf")[:64]
+    store, stem = store_of(home), "weights" if file_name.startswith("sha256-") else id_part(file_name) or "model"
+    some_id, origin = locate(str(path), store, stem, local=True)
+    source, state = source_at(some_id, origin), ""
+    with suppress(MeshinferError, OSError):  # the pull reports it
+        state = source.fingerprint(ProgressObserver(), None) if isinstance(source, ChangingSource) else ""
+    same = (each for each in store.manifests() if is_same_place(each.origin, origin) and each.provenance.state == state)
+    stored = [each.info.card.model_id for each in same]
+    model_id = stored[0] if stored else f"{stem}-{digest_hex(os.fsencode(origin + state), length_bytes=3)}"
+    return get_model(str(path), home, api_key, as_id=model_id).card.model_id, not stored

@@ -1,0 +1,176 @@
+"""`meshinfer up`: runs the agent in the foreground.
+
+Ctrl-C, SIGTERM and SIGHUP (a closed terminal) stop the agent gracefully: it hands over its seats, leaves the mesh and ends
+its runners. A second Ctrl-C ends it at once; other repeated signals change nothing. If it still runs long after its
+time limits, because of a bug, it is killed, and standard error shows where it hung.
+
+Windows grants only 5 s after a closed terminal, a logoff or a shutdown. The agent then waits less, and leaves in the same order.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import typer
+
+from meshinfer.base.errors import BadInput, only_error_in
+from meshinfer.cli.agents.invitations import warn_of_wsl_nat
+from meshinfer.cli.agents.up_options import UpOptions, with_up_options
+from meshinfer.cli.agents.up_output import FirstModel, log, log_to_stderr, show_started
+from meshinfer.cli.configuration.settings import memory_shortage
+from meshinfer.cli.configuration.settings_file import store
+from meshinfer.cli.output.terminal import Steps, err, with_home
+from meshinfer.config import Settings
+from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
+from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
+from meshinfer.transport.home_lock import agent_runs
+
+if TYPE_CHECKING:
+    import trio
+
+    from meshinfer.agent import Started
+    from meshinfer.base.ids import NodeId
+    from meshinfer.topology.graph import Topology
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+
+_HARD_END_SECONDS = 90.0
+"""Time from the signal until the agent is killed. Leaving has its own time limits: 48 s for responses, seats and the
+goodbye, 3 s for HTTP, a few seconds for runners."""
+_SHORT_NOTICE_SECONDS = 2.5
+"""Time for hand-overs and responses if the system kills the agent after 5 s. The rest is for runners and the goodbye."""
+
+
+@with_up_options
+def up(options: UpOptions) -> None:
+    """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
+
+    The first start creates a mesh and prints the join code for other laptops. Options other than --pin apply to this start
+    only; `meshinfer config set` makes them permanent.
+    """
+    settings = options.settings()
+    if not settings.offered_engines(installed_extras()):
+        raise BadInput(
+            "this node is to offer only llama.cpp, which is not installed",
+            do=f"run `{install_command(LLAMA)}`, or start it with --engine auto",
+        )
+    if shortage := memory_shortage(settings.memory_limit_bytes, settings.runner_overhead_bytes):
+        err.print(f"{shortage}. This node only passes requests on.", style="yellow", soft_wrap=True)
+    _take_home(settings, options.pins)
+    log_to_stderr(options.verbose, settings.home, for_people=not options.as_json and not options.verbose)
+    if not settings.loopback and not settings.listen_host.startswith("127."):
+        warn_of_wsl_nat()
+    with Steps() as steps:
+        _run(settings, steps, as_json=options.as_json, with_stdin=options.with_stdin)
+
+
+def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
+    """End an agent that `meshinfer run` started in this home, and store the models of `--pin`."""
+    from meshinfer.cli.agents.background import make_way
+
+    make_way(settings.home)
+    if pinned and not agent_runs(settings.home):
+        try:
+            store(settings.home, "pinned_models", list(settings.pinned_models))
+        except BadInput as error:  # a full disk does not keep the agent from starting
+            err.print(f"--pin holds for this start only: {error}", style="yellow", soft_wrap=True)
+        else:
+            note = f"Pinned until `meshinfer config unset pinned_models`: {', '.join(settings.pinned_models)}"
+            err.print(with_home(note, settings.home), style="dim", soft_wrap=True)
+
+
+def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -> None:
+    steps.tell("starting: loading libraries …")  # takes seconds, mostly for libp2p
+    import trio
+
+    from meshinfer.agent import run_agent
+    from meshinfer.api.admin.notices import News
+
+    news, first_model = News(), FirstModel()
+
+    def show(started: Started) -> None:
+        nonlocal news
+        steps.stop()
+        news = News()  # after a change of identity, the old one has not "left"
+        news.own = started.node_id
+        show_started(started, settings, as_json=as_json)
+
+    def tell(topology: Topology, left: frozenset[NodeId]) -> None:
+        for sentence in (*news.update(topology, left, trio.current_time()), *first_model.update(topology, news.own)):
+            log.info("%s", sentence)
+
+    async def run() -> None:
+        async with trio.open_nursery() as nursery:
+            patience = _patience_until_short_notice(nursery.cancel_scope)
+            nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
+            if with_stdin:
+                nursery.start_soon(_cancel_at_end_of_stdin, nursery.cancel_scope)
+            on_change = None if as_json else tell
+            await run_agent(
+                settings,
+                lambda step: steps.tell(f"starting: {step} …"),
+                show,
+                on_change,
+                patience=patience,
+                save_setting=partial(store, settings.home),
+            )
+            nursery.cancel_scope.cancel()
+
+    try:
+        trio.run(run)
+    except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt):  # a second Ctrl-C needs no message
+            raise typer.Exit(INTERRUPTED_EXIT_CODE) from None
+        raise (only_error_in(group) or group) from group
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
+    """The limit of the departure's waits. It gets a deadline, and `scope` is cancelled, when the system gives short notice."""
+    import trio
+
+    patience, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+
+    def hurry() -> None:
+        patience.deadline = min(patience.deadline, trio.current_time() + _SHORT_NOTICE_SECONDS)
+        _leave(scope)
+
+    def from_thread() -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(hurry)
+
+    on_short_notice(from_thread)
+    return patience
+
+
+async def _cancel_on_signal(scope: trio.CancelScope) -> None:
+    """Cancel the agent at the first signal. After that, Ctrl-C ends the process at once."""
+
+    def leave() -> None:
+        if not scope.cancel_called:  # a console that Windows is closing could block
+            with suppress(OSError):  # the terminal may be closed
+                err.print("leaving …", style="dim")
+        _leave(scope)
+
+    await handle_ending_signals(leave)
+
+
+async def _cancel_at_end_of_stdin(scope: trio.CancelScope) -> None:
+    """Cancel the agent when its standard input is closed."""
+    from meshinfer.system.async_processes import wait_for_end_of_stdin
+
+    await wait_for_end_of_stdin()
+    _leave(scope)
+
+
+def _leave(scope: trio.CancelScope) -> None:
+    scope.cancel()
+    # faulthandler uses a C thread, which works even if all of Python hangs. It needs a standard error to write to.
+    with suppress(RuntimeError, OSError, ValueError):
+        faulthandler.dump_traceback_later(_HARD_END_SECONDS, exit=True)

@@ -1,0 +1,170 @@
+r"""Finds the images of a question: files that it names, as in Ollama, and an image on standard input.
+
+Terminals write a dragged file in many ways:
+
+    /tmp/my\ cat.png    '/tmp/my cat.png'    "C:\My Pictures\cat.png"    ~/cat.png    file:///tmp/my%20cat.png
+
+So the files that exist decide where a path begins. A path leaves the text. A bare name such as `cat.png` stays in it, because
+the sentence may need it.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agents.agent_lookup import model_capabilities
+from meshinfer.cli.conversation.streaming import Dials, Message
+from meshinfer.cli.output.terminal import err, printable, warn
+
+_SIGNATURES = {
+    "png": rb"\x89PNG",
+    "jpeg": rb"\xff\xd8\xff",
+    "gif": rb"GIF8[79]a",
+    "webp": rb"RIFF....WEBP",
+    "heic": rb"....ftyp(hei[cxms]|hev[cxms]|m[is]f1)",
+    "avif": rb"....ftypavi[fs]",
+    "bmp": rb"BM....\0\0\0\0",
+    "tiff": rb"II\*\0|MM\0\*",
+}
+_EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf]|avif|bmp|tiff?)(?!\.?\w)", re.IGNORECASE)
+_START = re.compile(r"""(?<![^\s'"`(:,])\S""")
+_ROOT = r"(?:~|\.{0,2}|[A-Za-z]:|file:)[/\\]"
+_ROOTED = re.compile(rf"""(?<![^\s'"]){_ROOT}(?:\\ |[^\s'"])+$|(?<=['"]){_ROOT}[^'"]+$""")
+_WORD = re.compile(r"""(?<!\w)(['"`])([^\n]{1,1024}?)\1|((?:\\ |[^\s(])+)""")
+_LONGEST_PATH = 1024
+_MOST_WARNINGS = 3
+"""A pasted log may name hundreds of files."""
+
+
+def image_format(content: bytes) -> str:
+    """The format of an image file, such as `png`; empty for other content."""
+    return next((name for name, pattern in _SIGNATURES.items() if re.match(pattern, content, re.DOTALL)), "")
+
+
+def split_paths(text: str) -> tuple[str, list[Path], list[str]]:
+    """`text` without the paths of image files, these files, and the paths that name no file."""
+    rest, files, missing, copied = "", list[Path](), list[str](), 0
+    for extension in _EXTENSION.finditer(text):
+        end = extension.end()
+        first = max(copied, text.rfind("\n", 0, end) + 1, end - _LONGEST_PATH)
+        starts = (match.start() for match in _START.finditer(text, first, extension.start()))
+        found = next(((start, file) for start in starts for file in _files_named(text[start:end])), None)
+        if found is None:
+            missing += [match[0]] if (match := _ROOTED.search(text, first, end)) else []
+            continue
+        start, file = found
+        files.append(file)
+        if not re.search(r"[/\\](?! )", text[start:end]):
+            rest, copied = rest + text[copied:end], end
+            continue
+        is_quoted = start > copied and text[start - 1] in "'\"`" and text[end : end + 1] == text[start - 1]
+        rest, copied = rest + text[copied : start - is_quoted].rstrip(" "), end + is_quoted
+    return (rest + text[copied:]).strip() if files else text, list(dict.fromkeys(files)), missing
+
+
+def _files_named(written: str) -> Iterator[Path]:
+    names = [written, re.sub(r"\\(.)", r"\1", written.replace("'\\''", "'"))]
+    if written.startswith("file:///"):
+        from urllib.request import url2pathname  # noqa: PLC0415 - it would delay every command
+
+        names = [url2pathname(urlsplit(written).path)]
+    # Unlike pathlib, these raise no error for a name that is too long or an unknown user.
+    return (Path(name) for name in map(os.path.expanduser, names) if os.path.isfile(name))  # noqa: PTH113
+
+
+def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes = b"") -> Message:
+    """The message for a question. Only `typed` may name files: a piped document must not make us read any.
+
+    Raises:
+        BadInput: a named file cannot be read, or is not an image. Or an image that stands apart from the sentences is missing.
+    """
+    text, files, missing = split_paths(typed)
+    refuse_missing_images(dials, (name for name in missing if _stands_apart(name, text)))
+    _warn_of_unsent(dials, text, files, missing)
+    if files and not takes_images(dials):
+        warn(f"{dials.model} takes no images, so it only gets the path. `meshinfer models list` shows which do.")
+        text, files = typed, []
+    images = [*([piped_image] if piped_image else []), *map(_read, files)]
+    text = "\n\n".join(part for part in (piped, text) if part.strip())
+    if not images:
+        return {"role": "user", "content": text}
+    urls = (f"data:image/{image_format(image)};base64,{base64.b64encode(image).decode()}" for image in images)
+    parts = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
+    return {"role": "user", "content": [*parts, *([{"type": "text", "text": text}] if text else [])]}
+
+
+def refuse_missing_images(dials: Dials, words: Iterable[str]) -> None:
+    """Raises BadInput if one of `words` is only the path of an image that does not exist. The model would invent its content."""
+    for word in words:
+        is_path = _has_image_extension(word) and (re.match(_ROOT, word) or not re.search(r"\s|://", word))
+        if is_path and not split_paths(word)[1] and takes_images(dials):
+            raise BadInput(f"there is no file {word}", do="check its path")
+
+
+def _has_image_extension(name: str) -> bool:
+    stem, dot, extension = name.rpartition(".")
+    return bool(stem and _EXTENSION.fullmatch(dot + extension))
+
+
+def _stands_apart(name: str, text: str) -> bool:
+    """Whether `name` is outside all sentences. "Save the plot as ./out.png" is no question about an image."""
+    before, _, after = (part.strip(" '\"") for part in text.partition(name))
+    return before[-1:] in ("", ".", "?", "!", ":", "\n") and (not after or after[0].isupper())
+
+
+def _warn_of_unsent(dials: Dials, text: str, files: Sequence[Path], missing: Sequence[str]) -> None:
+    """Name the files and URLs in a question of which the model gets only the name."""
+    words = dict.fromkeys((found[2] or found[3]).rstrip(".,;:!?)") for found in _WORD.finditer(text))
+    known = [*missing, *map(str, files)]
+    names = [
+        word
+        for word in words
+        if "." in word and not any(each.endswith(word.replace("\\ ", " ")) or word.endswith(each) for each in known)
+    ]
+    images = [name for name in names if _has_image_extension(name.partition("?")[0]) and "*" not in name]
+    for name in [*missing, *(images if images and takes_images(dials) else ())][:_MOST_WARNINGS]:
+        if name.startswith(("http://", "https://")):
+            warn(f"{name} is sent as text. To ask about the image, download it first.")
+        else:
+            warn(f"There is no file {name}, so it is sent as text.")
+    for name in [name for name in names if name not in images and any(_files_named(name))][:_MOST_WARNINGS]:
+        warn(f"The model gets only the name of {name}. To ask about its text, paste it, or pipe it into the command.")
+
+
+def takes_images(dials: Dials) -> bool:
+    """True also if that is unknown: the agent then rejects the images."""
+    capabilities = model_capabilities(dials.url, dials.api_key).get(dials.model)
+    return not capabilities or "vision" in capabilities
+
+
+def readable_messages(dials: Dials, messages: Sequence[Message]) -> list[Message]:
+    """The messages, without their images if the model takes none. A conversation can change its model."""
+    if all(isinstance(each["content"], str) for each in messages) or takes_images(dials):
+        return list(messages)
+    _note(f"{dials.model} does not see the images of this conversation.")
+    return [each if isinstance(each["content"], str) else {**each, "content": _text_of(each)} for each in messages]
+
+
+def _text_of(message: Message) -> str:
+    return "\n".join(part.get("text", "[image]") for part in message["content"])
+
+
+def _read(file: Path) -> bytes:
+    try:
+        content = file.read_bytes()
+    except OSError as error:
+        raise BadInput(f"{file} cannot be read: {error.strerror}") from error
+    if not image_format(content):
+        raise BadInput(f"{file} is not an image", expected="PNG, JPEG, WebP, GIF, HEIC, AVIF, BMP or TIFF")
+    _note(f"Added image {file}.")
+    return content
+
+
+def _note(text: str) -> None:
+    err.print(printable(text), style="dim", soft_wrap=True)

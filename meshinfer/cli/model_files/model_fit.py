@@ -1,0 +1,53 @@
+"""Estimates from a model's size whether it fits the mesh, for `models list` and `models search`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from meshinfer.cli.agent_client import NoAgent, get
+from meshinfer.cli.agents.agent_lookup import agent_url
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.system.hardware.memory import available_bytes
+
+THIS_MACHINE = "this machine"
+
+# As in the page's catalogue. These cover a short conversation's KV cache and the activations.
+_MEMORY_PER_FILE_BYTE = 1.1
+_WORKING_BYTES = 128 * 2**20
+
+Rooms = dict[str, tuple[str, int]]
+"""Each node's name and memory for a model, by node id."""
+
+
+def rooms_of(api: str | None, home: Path | None, api_key: str) -> Rooms:
+    """The mesh's rooms. Without an agent, this machine is the only node."""
+    try:
+        nodes: dict[str, Any] = get(agent_url(api, home), api_key, "/topology")["nodes"]
+    except NoAgent:
+        if api:
+            raise
+        return own_room(home)
+    overhead_bytes = settings_of(home).runner_overhead_bytes
+    return {
+        node_id: (node["name"], max(0, node["memory_bytes"] - overhead_bytes))
+        for node_id, node in nodes.items()
+        if not (node["leaving"] or node.get("paused"))
+    }
+
+
+def own_room(home: Path | None) -> Rooms:
+    """What this machine's agent would offer."""
+    settings = settings_of(home)
+    offered = settings.memory_limit_bytes or int(available_bytes() * (1 - settings.memory_reserve))
+    return {THIS_MACHINE: (THIS_MACHINE, max(0, offered - settings.runner_overhead_bytes))}
+
+
+def estimated_fit(size_bytes: int, rooms: Rooms) -> tuple[list[str], int]:
+    """The names of the fewest nodes that hold a model, or none and the bytes that are missing."""
+    missing, names = int(size_bytes * _MEMORY_PER_FILE_BYTE) + _WORKING_BYTES, list[str]()
+    for name, room in sorted(rooms.values(), key=lambda node: (-node[1], node[0])):
+        if missing > 0:
+            names.append(name)
+            missing -= room
+    return (names, 0) if missing <= 0 else ([], missing)

@@ -1,0 +1,196 @@
+"""Stores a model for a command, with progress bars: from other nodes if they have it, or else from its source."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.base.errors import FileInUse, MeshinferError, MissingExtra, NoRoom
+from meshinfer.cli.agent_client import delete, get, instances_here, stream_lines
+from meshinfer.cli.agents.agent_lookup import store_of
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.engine.extras import offering_extra
+from meshinfer.cli.output.progress import bars
+from meshinfer.cli.output.terminal import err, printable
+from meshinfer.transport.home_lock import api_of, make_home
+
+if TYPE_CHECKING:
+    from meshinfer.models.progress import Progress
+    from meshinfer.models.store import ModelStore
+    from meshinfer.wire.messages import ModelInfo
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+AGENT_LOOKS_SECONDS = 10.0
+"""How long to wait until the agent has noticed a change of its store. It polls every 2 s; a busy machine takes longer."""
+
+
+def get_model(
+    what: str,
+    home: Path,
+    api_key: str,
+    *,
+    check_for_update: bool = True,
+    as_id: str | None = None,
+    wheel: Path | None = None,
+    trust_code: bool = False,
+    base: str = "",
+    must_fit: bool = False,
+) -> ModelInfo:
+    """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
+    from meshinfer.models.catalogue import forms_named, parse_model_name
+    from meshinfer.models.companions import missing_companion, pulling_beside
+    from meshinfer.models.pull import pull
+    from meshinfer.system.hardware.power import blocking_sleep_assertion
+
+    make_home(home)  # with private permissions; the store would create it readable by everyone
+    store, notes = store_of(home), list[str]()
+
+    def store_model() -> ModelInfo:
+        with blocking_sleep_assertion() if settings_of(home).stay_awake else nullcontext(), bars() as show:
+            info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
+            if info is None:
+                options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}
+                extras, memory_bytes = mesh_offer(api_of(home), api_key)
+                options |= {"mesh_extras": extras, "mesh_memory_bytes": memory_bytes if must_fit else 0}
+                held = [each.model_id for each in store.held()]
+                model_id = parse_model_name(what, held) if forms_named(what) else what
+                companion = missing_companion(model_id, settings_of(home), held)
+                with pulling_beside(companion, store.root, show, even_if_stored=check_for_update) as progress:
+                    info = pull(what, store, progress, as_id=as_id, wheel=wheel, notify=notes.append, **options)
+            elif trust_code:
+                store.trust_code(info.card.model_id)
+            return info
+
+    try:
+        info = offering_extra(lambda: _unloading_if_in_use(store_model, home, api_key), home, api_key)
+    except KeyboardInterrupt:
+        err.print("Stopped. The same command continues it.", end="")
+        raise
+    for note in notes:
+        err.print(printable(note), markup=False, soft_wrap=True)
+    name = info.card.model_id
+    _wait_for_agent(api_of(home), api_key, info)
+    if store.info(name) is None and (renamed := store.renamed(name)):
+        info = renamed.info
+        note = f"Another laptop has a different {name}. This one is {name} here, and {info.card.model_id} everywhere."
+        err.print(note, markup=False, soft_wrap=True)
+    store.require_trusted(info.card.model_id)
+    return info
+
+
+def _unloading_if_in_use(store_model: Callable[[], ModelInfo], home: Path, api_key: str) -> ModelInfo:
+    """Call `store_model` again if an idle runner has the old version open, which Windows does not let it replace."""
+    try:
+        return store_model()
+    except FileInUse as error:
+        api = api_of(home)
+        own = instances_here(api, api_key, error.model_id) if api else []
+        is_busy = any(each["state"] != "ready" or any(seat.get("sessions") for seat in each["seats"]) for each in own)
+        if not api or not own or is_busy:
+            raise
+        for instance in own:
+            delete(api, api_key, f"/instance/{instance['instance_id']}")
+        err.print(f"Unloaded {error.model_id}, so that its files can be replaced.")
+    return store_model()
+
+
+def mesh_offer(api: str | None, api_key: str) -> tuple[set[str], int]:
+    """The extras and the memory of all nodes in the mesh of this home's agent; nothing if it does not run."""
+    try:
+        nodes: list[dict[str, Any]] = list(get(api, api_key, "/topology")["nodes"].values()) if api else []
+    except MeshinferError:
+        nodes = []
+    memory_bytes = 0
+    for node in nodes:
+        devices = node.get("devices", ())
+        memory_bytes += max([node["memory_bytes"], *(each["memory_bytes"] for each in devices if each["shares_ram"])])
+        memory_bytes += sum(each["memory_bytes"] for each in devices if not each["shares_ram"])
+    return {extra for node in nodes for extra in node.get("extras", ())}, memory_bytes
+
+
+def pull_by_agent(url: str, api_key: str, wish: dict[str, Any]) -> str:
+    """Let an agent pull a model, with a progress bar. Returns the model's id."""
+    from meshinfer.models.progress import Progress
+
+    model = wish["model"]
+    with bars() as show:
+        for line in stream_lines(url, api_key, "/models/pull", wish):
+            model = line.get("model_id", model)
+            if "step" in line:
+                phase = line.get("phase", "downloading")
+                whose = "" if phase in {"downloading", "waiting"} else "step_"  # each kind of work has its own bar
+                show(Progress(line["step"], line[f"{whose}done_bytes"], line[f"{whose}total_bytes"], phase))
+    return model
+
+
+def _from_mesh(
+    what: str, store: ModelStore, api: str | None, api_key: str, show: Callable[[Progress], None]
+) -> ModelInfo | None:
+    """Let this home's agent copy the model from other nodes. None if it does not run, or if no other node has the model.
+
+    An earlier copy is replaced if the mesh has a newer version. If it has none, the result is None too.
+    """
+    from meshinfer.api.naming.model_names import ModelNames
+    from meshinfer.cli.agents.model_choice import whole_model
+    from meshinfer.models.progress import Progress
+    from meshinfer.models.pull import is_path
+
+    if api is None or is_path(what):
+        return None
+    try:
+        held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
+    except MeshinferError as error:
+        err.print(f"Not copied from the mesh: {error}", markup=False)
+        return None
+    if (meant := whole_model(what, ModelNames(held))) is None:
+        return None
+    stored = store.manifest(model_id := meant.model_id)
+    if model_id not in held or (stored and not stored.source.startswith("peer ")):
+        return None
+    try:
+        for line in stream_lines(api, api_key, "/models/pull" if stored else "/models/fetch", {"model": model_id}):
+            if "done_bytes" in line:
+                show(Progress(f"copying {model_id} from the mesh", line["done_bytes"], line["total_bytes"]))
+    except (NoRoom, MissingExtra, FileInUse):
+        raise  # the hub's files need the same
+    except MeshinferError as error:
+        err.print(f"Not copied from the mesh: {error}", markup=False)
+        return None
+    info = store.info(model_id)
+    if stored and info and info.files != stored.info.files:
+        err.print(f"A newer version of {model_id} replaces the stored one.", markup=False)
+        return info
+    return None if stored else info
+
+
+def _wait_for_agent(api: str | None, api_key: str, info: ModelInfo) -> None:
+    """Wait until this home's agent has noticed a new model in its store, and has renamed it if its id is taken.
+
+    The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
+    """
+    from meshinfer.models.lineage import distinct_id
+
+    if api is None:
+        return
+    model_ids = info.card.model_id, distinct_id(info.card.model_id, info.lineage)
+    deadline = time.monotonic() + AGENT_LOOKS_SECONDS
+    try:
+        own = get(api, api_key, "/node_id")
+
+        def is_offered() -> bool:
+            return any(
+                each["model_id"] in model_ids and own in each["node_ids"] and each.get("digest") == info.card.digest
+                for each in get(api, api_key, "/models")["models"]
+            )
+
+        while time.monotonic() < deadline:
+            if is_offered():
+                get(api, api_key, f"/v1/models/{info.card.model_id}")  # it responds when the old id is gone
+                return
+            time.sleep(0.1)
+    except MeshinferError:
+        return  # the agent has ended, or wants a key; the model is stored all the same

@@ -1,0 +1,155 @@
+"""Texts about nodes, links and placements that several commands print, from the JSON of an agent."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from rich.console import Group
+from rich.text import Text
+
+from meshinfer.base.units import format_layers, format_rate, format_seconds
+from meshinfer.cli.output.terminal import Paragraph, printable, warn, with_home
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+SAME_VERSION = "Update all nodes to the same one"
+_MOST_REMARKS = 5
+
+
+def remark_lines(remarks: list[Any]) -> list[str]:
+    """Why nodes have no layers of an instance or compute them slowly. Slow nodes come first; a large mesh is cut short."""
+    ranked = sorted(remarks, key=lambda each: (not each["has_layers"], not each["is_slow"]))
+    rest = [f"… and {len(ranked) - _MOST_REMARKS} more nodes; see --json"] if ranked[_MOST_REMARKS:] else []
+    return [*(each["explanation"] for each in ranked[:_MOST_REMARKS]), *rest]
+
+
+def versions(nodes: dict[str, Any]) -> Text:
+    """Which build the nodes run, and the remedy if they differ."""
+    if has_one_version(nodes):
+        return Text(version_text(nodes), style="dim")
+    return Text(f"{version_text(nodes)}. {SAME_VERSION}", style="yellow")
+
+
+def has_one_version(nodes: dict[str, Any]) -> bool:
+    return len({node.get("version") or "" for node in nodes.values()}) <= 1
+
+
+def version_text(nodes: dict[str, Any]) -> str:
+    """Which build the nodes run. An agent of the first release does not report it."""
+    running: dict[str, list[str]] = {}
+    for node_id, node in nodes.items():
+        running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
+    if len(running) == 1:
+        return f"meshinfer {next(iter(running))}"
+    each = "; ".join(f"{version} on {', '.join(names)}" for version, names in running.items())
+    return f"different versions of meshinfer: {each}"
+
+
+def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
+    """A link in a few characters: `~0.8 ms, 2.4 Gbit/s, 5% lost`. `~` marks estimates.
+
+    This is the round trip of activations if it was measured, else that between the agents: twice `latency_us`.
+    """
+    if link is None:
+        return "?"
+    seconds = (link.get("channel_rtt_us") or link["latency_us"] * 2) * 1e-6
+    parts = [("~" if link.get("estimated") else "") + format_seconds(seconds)]
+    if link.get("bandwidth_gbps"):
+        parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
+    if link.get("loss"):
+        parts.append(f"{link['loss']:.0%} lost")
+    if link.get("relay"):
+        parts.append(f"via {name_of(link['relay'], dict(nodes or {}))}")
+    if link.get("degraded"):
+        parts.append("degraded")
+    if link.get("blocked"):
+        parts.append("blocked")
+    return ", ".join(parts)
+
+
+def lost_with(losses: dict[str, Any], nodes: dict[str, Any], *, verbose: bool = True) -> list[str]:
+    """Which models stop without each node that cannot be spared, and why. Only `verbose` names layers."""
+    lines: list[str] = []
+    for node_id, loss in losses.items():
+        name, layers = name_of(node_id, nodes), loss.get("layers", {})
+        loaded = {lost["model_id"]: lost for lost in loss["instances"]}
+        for model_id, lost in loaded.items():
+            why = lost["explanation"]
+            if model_id in layers:
+                why = f"{name} has the only copy of {format_layers(layers[model_id]) if verbose else 'some layers'}"
+            elif verbose and lost.get("not_from_disk"):
+                why += f". It waits instead of running from disk, because {lost['not_from_disk']}"
+            lines.append(f"without {name}, {model_id} stops: {why}")
+        stored = [model_id for model_id in layers if model_id not in loaded]
+        if verbose:
+            copies = ((each, format_layers(layers[each])) for each in stored)
+            lines += [f"without {name}, {each} cannot run: {name} has the only copy of {part}" for each, part in copies]
+        elif stored:
+            lines.append(f"without {name}, {', '.join(stored)} cannot run: {name} has the only copy")
+    return lines
+
+
+def loss_section(lines: Iterable[str]) -> Group:
+    """What the loss of each laptop would mean, as a list under a heading."""
+    items = (Paragraph(f"{line.removesuffix('.')}.", label="- ") for line in lines)
+    return Group("", Text("If a laptop is lost", style="bold"), *items)
+
+
+def lost_already(lost_layers: dict[str, Any]) -> list[str]:
+    """For each model of which layers are lost: which ones, and what to do."""
+    from meshinfer.planning.reports.preview_texts import layers_lost
+
+    return [printable(f"{layers_lost(model, ranges)} {removal(model)}.") for model, ranges in lost_layers.items()]
+
+
+def removal(model_id: str) -> str:
+    """How to get rid of a model of which layers are lost."""
+    return f"`meshinfer models rm {model_id}` on each node deletes the rest"
+
+
+def without_cpu_name(devices: str) -> str:
+    """An accelerator, or what a seat runs on, with `CPU` for `CPU (Intel(R) Core(TM) i5-8250U @ 1.60GHz)`."""
+    return printable(re.sub(r"\bCPU \(.*\)", "CPU", devices))
+
+
+def interruption_lines(interruptions: Iterable[Any], home: Path | None = None) -> list[Text]:
+    """What the loss of a node means for each model, from `interruptions` of GET /instance."""
+    texts = (with_home(each["text"], home) for each in interruptions)
+    return [Text(printable(text), style="yellow") for text in texts]
+
+
+def warn_of_models(answer: Any, laptop: str) -> bool:
+    """Say which models suffer without the laptop, from GET /pause or /members/NODE. True if any does."""
+    if needing := answer["needed_by"]:
+        warn(f"{', '.join(needing)} cannot run without {laptop}.")
+    if slowed := answer.get("from_disk"):
+        warn(f"{', '.join(slowed)} will run from disk without {laptop}, more slowly.")
+    return bool(needing or slowed)
+
+
+def short(node_id: str) -> str:
+    """The end of a node id, because all ids have the same beginning."""
+    return f"…{node_id[-8:]}"
+
+
+def name_of(node_id: str, nodes: dict[str, Any]) -> str:
+    node = nodes.get(node_id)
+    return printable(node["name"]) if node else short(node_id)
+
+
+def route(preview: Any, nodes: dict[str, Any]) -> str:
+    """The nodes and their layers, in pipeline order. Nodes that share the same layers are joined by `+`."""
+    stages: dict[tuple[int, int], list[str]] = {}
+    for seat in preview["seats"]:
+        stages.setdefault((seat["start"], seat["end"]), []).append(name_of(seat["node_id"], nodes))
+    return " → ".join(f"{' + '.join(names)} {start}–{end - 1}" for (start, end), names in stages.items())
+
+
+def going_on(failover: Any) -> str:
+    """How a model runs after a failover, such as "goes on from disk at about 4 tokens/s, up to 90,000 tokens"."""
+    rate, disk = failover.get("tokens_per_second"), failover.get("from_disk")
+    speed = f" at about {format_rate(rate)} tokens/s" if rate else " at a speed that is not measured yet"
+    return f"goes on from disk{speed}, up to {disk['longest_tokens']:,} tokens" if disk else f"goes on{speed}"

@@ -1,0 +1,135 @@
+"""The progress of long jobs: bars on standard error, and texts for transfers to a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from rich.table import Column
+from rich.text import Text
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.output.terminal import err, printable
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, Task, TaskID
+
+    from meshinfer.models import progress as job
+
+_UNCOUNTED = frozenset({"reading", "converting"})
+"""Phases that know their size, but not how far they are."""
+
+
+@contextmanager
+def bars() -> Generator[Callable[[job.Progress], None]]:
+    """Show one progress bar per kind of work, for one file after another. Without a terminal, print a line per file."""
+    from rich import progress  # noqa: PLC0415 - most commands start without it
+
+    class Figures(progress.ProgressColumn):
+        def render(self, task: progress.Task) -> Text:
+            return Text(_figures(task))
+
+    # On a narrow terminal the description is folded, and the figures stay whole.
+    drawn = progress.Progress(
+        progress.TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold")),
+        progress.BarColumn(max(8, err.width // 10), table_column=Column(no_wrap=True)),
+        Figures(Column(no_wrap=True)),
+        console=err,
+    )
+    current: tuple[str, TaskID] | None = None
+    """The current work, and the bar for its kind."""
+
+    def show(moment: job.Progress) -> None:
+        nonlocal current
+        total = None if moment.phase in _UNCOUNTED else moment.total_bytes or None
+        if current is None or _kind(current[0]) != _kind(moment.what):
+            _complete(drawn, current)
+            current = (moment.what, drawn.add_task(moment.what, total=total))
+            if not err.can_redraw:
+                err.print(moment.what, soft_wrap=True)
+        elif current[0] != moment.what:
+            current = (moment.what, current[1])
+            drawn.reset(current[1], total=total, description=moment.what)
+        drawn.update(current[1], completed=moment.done_bytes, total=total)
+
+    if not err.can_redraw:
+        yield show
+        return
+    with drawn:
+        yield show
+        _complete(drawn, current)
+
+
+def _figures(task: Task) -> str:
+    if not task.total:
+        return format_bytes(int(task.completed)) if task.completed else ""
+    if task.completed >= task.total:
+        return format_bytes(int(task.total)) if task.total > 1 else ""  # 1: work that counts no bytes
+    sizes = {"done_bytes": task.completed, "total_bytes": int(task.total), "bytes_per_second": int(task.speed or 0)}
+    return transfer_text(sizes)
+
+
+def _kind(what: str) -> str:
+    """The first word: `verifying` for `verifying model.safetensors`."""
+    return what.partition(" ")[0]
+
+
+def _complete(drawn: Progress, part: tuple[str, TaskID] | None) -> None:
+    """Fill the bar of finished work, because its last update may not have been shown."""
+    if part is not None:
+        total = drawn.tasks[drawn.task_ids.index(part[1])].total
+        drawn.update(part[1], completed=total or 1, total=total or 1)
+
+
+def transfer_text(transfer: dict[str, Any]) -> str:
+    """`31 % of 4.00 GiB, 40.0 MiB/s, 2 min left`."""
+    done, total, rate = transfer["done_bytes"], transfer["total_bytes"], transfer["bytes_per_second"]
+    if not total:
+        return str(transfer["step"])
+    text = f"{done / total:.0%} of {format_bytes(total)}"
+    if transfer.get("phase", "downloading") != "downloading":
+        return f"{text}, {printable(transfer['step'])}"
+    return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
+
+
+def waiting_text(model_id: str, awaited: Iterable[Any]) -> str:
+    """`waiting for ben`, from `waiting_for` of GET /instance. Empty if the model waits for no node."""
+    names = [printable(each["name"]) for each in awaited if model_id in each["model_ids"]]
+    return f"waiting for {' and '.join(names)}" if names else ""
+
+
+def load_text(instance: dict[str, Any]) -> str:
+    """`31%, 4 min left`."""
+    seconds = instance.get("seconds_left")
+    return f"{instance['progress']:.0%}{f', {format_wait(seconds)} left' if seconds else ''}"
+
+
+def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
+    """`loading MODEL · 31%, 4 min left · ben gets 9.42 GiB`. Without a terminal, the line stays the same."""
+    if instance["state"] == "broken":  # the waiting request triggers the repair
+        return f"repairing {instance['model_id']} …"
+    text = f"{instance['state']} {instance['model_id']}"
+    if not err.can_redraw:
+        return f"{text} …"
+    return " · ".join((text, load_text(instance), *_last_to_arrive(instance, url, api_key)))
+
+
+def _last_to_arrive(instance: dict[str, Any], url: str, api_key: str) -> list[str]:
+    """The node that will have to wait longest for its files of this model; empty if none is known."""
+    try:
+        transfers = get(url, api_key, "/models").get("transfers", [])
+    except MeshinferError:
+        return []
+    waits = [
+        ((each["total_bytes"] - each["done_bytes"]) / each["bytes_per_second"], each)
+        for each in transfers
+        if each["model_id"] == instance["model_id"] and each["bytes_per_second"]
+    ]
+    if not waits:
+        return []
+    seconds, last = max(waits, key=lambda wait: wait[0])
+    left = "" if "seconds_left" in instance else f", {format_wait(seconds)} left"  # earlier releases have no estimate
+    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}{left}"]
