@@ -20,7 +20,7 @@ WINE_PARTS = {
     "cli": "cli",
     "api": "api/admin api/images api/security/test_auth.py api/http/test_connections.py api/test_page.py api/test_robustness.py",
     "engines": "engine/test_windows.py engine/test_conformance.py engine/llama engine/embedding engine/mlx/loading/test_loader.py",
-    "runners": "pipeline/caching/test_block_writer.py pipeline/test_channel*.py pipeline/test_*runner*.py",
+    "runners": "pipeline/caching/test_block_writer.py pipeline/connections/test_channel*.py pipeline/test_*runner*.py",
     "agents": "e2e",
 }
 """Patterns in `tests`, for the code that uses files, sockets, processes or native libraries. The rest is the same on Windows."""

@@ -20,6 +20,7 @@ EXEMPT = (
     "meshinfer/_vendor/",
     "meshinfer/renamed",
     "meshinfer/retired/",
+    "meshinfer/system/windows/installation.py",  # it also runs code in the release that it replaces
     "tests/releases/",
     "tests/project/test_old_names.py",
 )

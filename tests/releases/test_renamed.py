@@ -78,9 +78,7 @@ def test_an_old_attribute_has_the_value_of_the_new_one() -> None:
 
 @pytest.mark.parametrize("first", ["meshinfer.cli", "meshinfer.cli.app"])
 def test_the_package_cli_has_its_commands_and_their_list(first: str) -> None:
-    run(
-        f"import {first}, typer\nassert meshinfer.cli.commands.status.status and isinstance(meshinfer.cli.app, typer.Typer)"
-    )
+    run(f"import {first}, typer\nassert meshinfer.cli.status.status and isinstance(meshinfer.cli.app, typer.Typer)")
 
 
 def test_a_name_that_never_was_is_an_error() -> None:

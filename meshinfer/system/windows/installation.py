@@ -29,7 +29,7 @@ _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH"
 _CPP_RUNTIME = ("msvcp140.dll", "vcomp140.dll")
 _HAS_LLAMA = "from meshinfer.models.formats.extras import *; raise SystemExit(LLAMA not in installed_extras())"
 # These two also run in the release that is replaced, so they use only names of 0.2.0.
-_AGENT = "from meshinfer.cli.agents import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
+_AGENT = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
 _AGENT_STATE = f"{_AGENT}import json; print(json.dumps([b.is_busy(home), b.runs_in_background(home) and dict(b.environment_of(home))]))"
 _START_AGENT = f"{_AGENT}print('The agent runs in the background, at', b.ensure_agent(home)[0])"
 
