@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from meshinfer.models.manifest import Manifest
-from meshinfer.system.files import read_file, remove, remove_tree, write_atomically
+from meshinfer.system.files import read_state, remove, remove_tree, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -59,9 +59,7 @@ def main_revision(root: Path) -> str:
 
 def read_ledger(models: Path) -> list[HubCopy]:
     """Without a readable ledger, no file counts as ours."""
-    with suppress(OSError, ValueError, msgspec.DecodeError):
-        return msgspec.json.decode(read_file(models / LEDGER), type=list[HubCopy])
-    return []
+    return read_state(models / LEDGER, list[HubCopy]) or []
 
 
 def update_ledger(models: Path, stored: Iterable[Manifest], added: HubCopy | None) -> None:

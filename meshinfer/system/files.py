@@ -19,6 +19,7 @@ import tempfile
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import platformdirs
 
@@ -41,6 +42,7 @@ HOLE_BYTES = 65536 if sys.platform == "win32" else 4096
 """The unit in which a sparse file takes disk space."""
 OPEN_FILES = 10240
 """OPEN_MAX of macOS, the most that all its versions grant. It starts processes with 256, Linux with 1,024."""
+_State = TypeVar("_State")
 
 
 def cache_directory() -> Path:
@@ -105,6 +107,15 @@ def read_file(path: Path) -> bytes:
         with os.fdopen(open_descriptor(path), "rb") as file:
             return file.read()
     return path.read_bytes()
+
+
+def read_state(path: Path, kind: type[_State]) -> _State | None:
+    """The content of a JSON file that the caller can do without; None if it is missing, unreadable or not a `kind`."""
+    import msgspec  # noqa: PLC0415 - most importers of this module do not need it
+
+    with suppress(OSError, ValueError, msgspec.DecodeError):
+        return msgspec.json.decode(read_file(path), type=kind)
+    return None
 
 
 def is_readable(path: Path) -> bool:

@@ -24,6 +24,17 @@ EVERY_BYTE = b"\r\n" + bytes(range(256))
 """Text mode would change line feeds, and end at byte 26."""
 
 
+def test_state_that_is_missing_unreadable_or_damaged_is_none(tmp_path: Path) -> None:
+    path = tmp_path / "state.json"
+    assert files.read_state(path, list[str]) is None
+    assert files.read_state(tmp_path, list[str]) is None
+    for damaged in (b"", b'["a', b"[1]", b'["\xff"]'):
+        path.write_bytes(damaged)
+        assert files.read_state(path, list[str]) is None
+    path.write_bytes(b'["a"]')
+    assert files.read_state(path, list[str]) == ["a"]
+
+
 @pytest.mark.posix("modes; test_privacy.py has the access control lists")
 def test_file_and_directory_are_readable_by_the_owner_only(tmp_path: Path) -> None:
     path = tmp_path / "home" / "file"

@@ -17,8 +17,7 @@ from typing import Any
 import msgspec
 
 from meshinfer.api.prompting.cache_misses import digest_of
-from meshinfer.system.files import read_file, write_atomically
-from meshinfer.system.privacy import make_private_directory
+from meshinfer.system.files import read_state, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -65,17 +64,13 @@ class ConversationDates:
 
     def _loaded(self) -> _Entries:
         if self._entries is None:
-            try:
-                self._entries = msgspec.json.decode(read_file(self._path), type=_Entries) if self._path else {}
-            except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-                self._entries = {}
+            self._entries = (read_state(self._path, _Entries) if self._path else None) or {}
         return self._entries
 
     def _save(self, entries: _Entries, now: datetime) -> None:
         self._entries = {key: each for key, each in [*entries.items()][-_MOST_ENTRIES:] if now - each[1] < IDLE_TIME}
         if self._path:
             try:
-                make_private_directory(self._path.parent)
                 write_atomically(self._path, msgspec.json.encode(self._entries))
             except OSError as error:
                 log.debug("%s cannot be written: %s", self._path, error)

@@ -23,7 +23,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.models.engine_crashes import is_interruption, is_start_crash, job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA_VERSION
-from meshinfer.system.files import write_atomically
+from meshinfer.system.files import read_state, write_atomically
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.topology.devices import CPU_DEVICE, Device
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
@@ -137,10 +137,8 @@ class DeviceTrials:
         return self._directory / f"{digest_hex(f'{device.engine} {device.device_id} {device.name}'.encode())}.json"
 
     def _read(self, path: Path) -> TrialVerdict | None:
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            found = msgspec.json.decode(path.read_bytes(), type=TrialVerdict)
-            return found if found.drivers == self._drivers else None
-        return None
+        found = read_state(path, TrialVerdict)
+        return found if found and found.drivers == self._drivers else None
 
 
 def _may_pass(failure: str) -> bool:

@@ -24,7 +24,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
 from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.serving.seats.probe_gate import ProbeGate
-from meshinfer.system.files import write_atomically
+from meshinfer.system.files import read_state, write_atomically
 from meshinfer.wire.speed_probe import SpeedReport
 
 log = logging.getLogger(__name__)
@@ -101,11 +101,8 @@ class DiskProbe:
     def _stored(self) -> DiskRates:
         # A store moves to another disk by a link. Device numbers would change with a restart.
         place = digest_hex(os.fsencode(os.path.realpath(self.store_root)))
-        try:
-            rates = msgspec.json.decode((self.home / FILE_NAME).read_bytes(), type=DiskRates)
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-            return DiskRates(place)
-        return rates if rates.place == place else DiskRates(place)
+        rates = read_state(self.home / FILE_NAME, DiskRates)
+        return rates if rates and rates.place == place else DiskRates(place)
 
     def _store(self, rates: DiskRates) -> None:
         try:
