@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from meshinfer.models.formats.gguf import GGML_TYPES, GgufValueType, kind_of
+from meshinfer.models.formats.gguf import GGML_TYPES, GgufTensor, GgufValueType, encode_header, kind_of
 from meshinfer.wire.speed_probe import LayerShape
 
 VOCABULARY = 256
@@ -19,7 +19,6 @@ F32, F16, BF16, Q8_0, MXFP4 = 0, 1, 30, 8, 39
 TYPES = {kind_of(number): number for number in GGML_TYPES} | {"float32": F32, "float16": F16, "bfloat16": BF16}
 """By kind of weights."""
 NARROW_WIDTH = 64
-_ALIGNMENT = 32
 _PATTERN_BLOCKS = 4099
 """A tensor repeats this many random blocks."""
 _SMALL = 1e-3
@@ -221,18 +220,12 @@ def _centred(type_: int, size_bytes: int, rng: np.random.Generator) -> bytes:
     return blocks.tobytes()
 
 
-def _encoded(value: str | float | list[int]) -> bytes:
-    """A value of the metadata, after its type."""
+def _types_of(value: str | float | list[int]) -> tuple[GgufValueType, ...]:
     if isinstance(value, str):
-        return struct.pack("<I", GgufValueType.STRING) + _text(value)
+        return (GgufValueType.STRING,)
     if isinstance(value, list):
-        return struct.pack(f"<IIQ{len(value)}i", GgufValueType.ARRAY, GgufValueType.INT32, len(value), *value)
-    is_whole = isinstance(value, int)
-    return struct.pack("<II" if is_whole else "<If", GgufValueType.UINT32 if is_whole else GgufValueType.FLOAT32, value)
-
-
-def _text(text: str) -> bytes:
-    return struct.pack("<Q", len(text.encode())) + text.encode()
+        return GgufValueType.ARRAY, GgufValueType.INT32
+    return (GgufValueType.UINT32 if isinstance(value, int) else GgufValueType.FLOAT32,)
 
 
 def _write(
@@ -242,19 +235,15 @@ def _write(
     *,
     is_centred: bool,
 ) -> None:
-    header = [b"GGUF", struct.pack("<IQQ", 3, len(tensors), len(metadata))]
-    header += [_text(key) + _encoded(value) for key, value in metadata.items()]
-    sizes: list[int] = []
-    for name, (type_, shape) in tensors.items():
-        header.append(_text(name) + struct.pack(f"<I{len(shape)}QIQ", len(shape), *shape[::-1], type_, sum(sizes)))
-        _, weights, block_bytes = GGML_TYPES[type_]
-        size = prod(shape) // weights * block_bytes
-        sizes.append(size + -size % _ALIGNMENT)
+    header, offsets = encode_header(
+        {key: (value, _types_of(value)) for key, value in metadata.items()},
+        [GgufTensor(name, type_, shape, path, 0) for name, (type_, shape) in tensors.items()],
+    )
     patterns = {type_: _pattern(type_) for type_ in {type_ for type_, _ in tensors.values()}}
     with path.open("wb") as file:
-        file.write(b"".join(header))
-        file.write(bytes(-file.tell() % _ALIGNMENT))
-        for (name, (type_, shape)), size in zip(tensors.items(), sizes, strict=True):
+        file.write(header)
+        for (name, (type_, shape)), end in zip(tensors.items(), offsets[1:], strict=True):
+            size = end - file.tell()
             is_vector = type_ == F32 and (len(shape) == 1 or "ssm_" in name or "conv." in name)
             if is_centred:
                 file.write(_centred(type_, size, np.random.default_rng(file.tell())))

@@ -12,11 +12,10 @@ from __future__ import annotations
 import ctypes
 import mmap
 import re
-import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from itertools import accumulate, count, takewhile
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -27,25 +26,11 @@ from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.ggml import POINTER
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.slices import Slice, TensorContent
-from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufTensor, GgufValueType
+from meshinfer.models.formats.gguf import GgufTensor, encode_header
 from meshinfer.system.native import c_streams
 from meshinfer.system.native.c_runtime import mapped_zeros
 
-_ALIGNMENT = 32
 _OUTSIDE = (TensorContent.MAPPED, TensorContent.ABSENT)
-
-
-def _padded(size: int) -> int:
-    return -(-size // _ALIGNMENT) * _ALIGNMENT
-
-
-def _encoded(value: Any, *types: GgufValueType) -> bytes:
-    if types[0] == GgufValueType.STRING:
-        data = value.encode("utf-8", "surrogateescape")
-        return struct.pack("<Q", len(data)) + data
-    if types[0] == GgufValueType.ARRAY:
-        return struct.pack("<IQ", types[1], len(value)) + b"".join(_encoded(each, *types[1:]) for each in value)
-    return struct.pack(SCALAR_FORMATS[types[0]], value)
 
 
 class SliceFile:
@@ -56,17 +41,7 @@ class SliceFile:
         self._tensors = sorted(
             layers.tensors, key=lambda each: (each[1] is not TensorContent.STORED, each[1] in _OUTSIDE)
         )
-        offsets = [0, *accumulate(_padded(tensor.size_bytes) for tensor, _ in self._tensors)]
-        parts = [b"GGUF", struct.pack("<IQQ", 3, len(self._tensors), len(layers.metadata))]
-        for key, (value, types) in layers.metadata.items():
-            parts += [_encoded(key, GgufValueType.STRING), struct.pack("<I", types[0]), _encoded(value, *types)]
-        for (tensor, _), offset in zip(self._tensors, offsets, strict=False):
-            axes = len(tensor.shape)
-            parts.append(_encoded(tensor.name, GgufValueType.STRING))
-            parts.append(struct.pack(f"<I{axes}QIQ", axes, *reversed(tensor.shape), tensor.type, offset))
-        header = b"".join(parts)
-        self.header = header.ljust(_padded(len(header)), b"\0")
-        self._offsets = [len(self.header) + offset for offset in offsets]
+        self.header, self._offsets = encode_header(layers.metadata, [tensor for tensor, _ in self._tensors])
         self.size_bytes = self._offsets[-1]
         self.read_bytes = self._offsets[sum(content is TensorContent.STORED for _, content in self._tensors)]
         """The rest are zeros."""

@@ -1,4 +1,4 @@
-"""GGUF files: recognises them, finds the files of a model that llama.cpp's `gguf-split` has split, and reads headers.
+"""GGUF files: recognises them, finds the files of a model that llama.cpp's `gguf-split` has split, reads and encodes headers.
 
 A header has the metadata, and the names, types and shapes of the tensors. Every number in it is checked. That of a file is as
 it is stored. That of a model is in llama.cpp's dialect (`ollama_dialect`).
@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
+from itertools import accumulate
 from math import prod
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -170,6 +171,38 @@ class GgufHeader:
     def tensor_bytes(self) -> int:
         """Size of all tensors together. Tensors of an unknown type count as 0 bytes."""
         return sum(tensor.size_bytes for tensor in self.tensors.values())
+
+
+def encode_header(
+    metadata: Mapping[str, tuple[Any, tuple[GgufValueType, ...]]], tensors: Sequence[GgufTensor] = ()
+) -> tuple[bytes, list[int]]:
+    """The padded header of a new file, and the offsets there of each tensor and of the end. `metadata` has values and types."""
+    offsets = [0, *accumulate(_padded(tensor.size_bytes) for tensor in tensors)]
+    parts = [b"GGUF", struct.pack("<IQQ", 3, len(tensors), len(metadata))]
+    for key, (value, types) in metadata.items():
+        parts += _encoded_text(key), struct.pack("<I", types[0]), _encoded([value], *types)
+    for tensor, offset in zip(tensors, offsets, strict=False):
+        axes = len(tensor.shape)
+        parts += _encoded_text(tensor.name), struct.pack(f"<I{axes}QIQ", axes, *tensor.shape[::-1], tensor.type, offset)
+    start = _padded(sum(map(len, parts)))
+    return b"".join(parts).ljust(start, b"\0"), [start + offset for offset in offsets]
+
+
+def _padded(size: int) -> int:
+    return size + -size % 32  # the default of `general.alignment`
+
+
+def _encoded(values: Sequence[Any], kind: GgufValueType, *inner: GgufValueType) -> bytes:
+    if kind == GgufValueType.STRING:
+        return b"".join(map(_encoded_text, values))
+    if kind == GgufValueType.ARRAY:
+        return b"".join(struct.pack("<IQ", inner[0], len(each)) + _encoded(each, *inner) for each in values)
+    return struct.pack(f"<{len(values)}{SCALAR_FORMATS[kind][1]}", *values)
+
+
+def _encoded_text(text: str) -> bytes:
+    data = text.encode("utf-8", "surrogateescape")
+    return len(data).to_bytes(8, "little") + data
 
 
 def stored_gguf(directory: Path) -> tuple[Path, ...]:

@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import json
 import math
-import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
-from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, SCALAR_FORMATS, GgufHeader, GgufValueType
+from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, GgufHeader, GgufValueType, encode_header
 from meshinfer.system.files import sync
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_encoder, tokenizer_of
@@ -168,27 +167,10 @@ def _aborts_llama(metadata: Mapping[str, Any]) -> bool:
 
 def _vocabulary_file(header: GgufHeader) -> bytes:
     """A GGUF file without tensors. llama.cpp wants an architecture, and recognises some tokenizers by the model's name."""
-    entries = [("general.architecture", "llama", (GgufValueType.STRING,))] + [
-        (key, value, header.value_types[key])
+    entries = {
+        key: (value, header.value_types[key])
         for key, value in header.metadata.items()
         if key.startswith("tokenizer.ggml.") or key == "general.name"
-    ]
-    entries = [entry for entry in entries if GgufValueType.ARRAY not in entry[2][1:]]  # llama.cpp reads no nested ones
-    parts = [b"GGUF", struct.pack("<IQQ", 3, 0, len(entries))]
-    for key, value, kinds in entries:
-        kind, is_array = kinds[-1], kinds[0] == GgufValueType.ARRAY
-        values = value if is_array else [value]
-        parts += _string(key), struct.pack(f"<{len(kinds)}I", *kinds)
-        if is_array:
-            parts.append(struct.pack("<Q", len(values)))
-        if kind == GgufValueType.STRING:
-            parts += map(_string, values)
-        else:
-            parts.append(struct.pack(f"<{len(values)}{SCALAR_FORMATS[kind][1]}", *values))
-    content = b"".join(parts)
-    return content + bytes(-len(content) % 32)
-
-
-def _string(text: str) -> bytes:
-    data = text.encode("utf-8", "surrogateescape")
-    return len(data).to_bytes(8, "little") + data
+        if GgufValueType.ARRAY not in header.value_types[key][1:]  # llama.cpp reads no nested arrays
+    }
+    return encode_header({"general.architecture": ("llama", (GgufValueType.STRING,)), **entries})[0]
