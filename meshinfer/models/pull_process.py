@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -125,8 +125,8 @@ async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> Mo
 # --- in the process -------------------------------------------------------------------------------
 
 
-def main(root: Path, what: str, *stage: str) -> None:
-    """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
+def main(root: Path, what: str, *options: str) -> None:
+    """`options`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
 
     Or `--no-update`, for a pull without `check_for_update`, and `--mesh-extra=NAME` for each of its `mesh_extras`.
     `--follow` runs `pull.follow` instead.
@@ -141,25 +141,25 @@ def main(root: Path, what: str, *stage: str) -> None:
             _print_message(asdict(moment))
 
     try:
-        model_id = _pull(root, what, stage, ProgressObserver(show, stopping.is_set))
+        model_id = _pull(root, what, options, ProgressObserver(show, stopping.is_set))
     except MeshinferError as error:
         print(error_line(error), flush=True)  # noqa: T201 - the job's result
     else:
         _print_message({"complete": model_id})
 
 
-def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver) -> ModelId:
+def _pull(root: Path, what: str, options: Sequence[str], watch: ProgressObserver) -> ModelId:
     from meshinfer.models.store import ModelStore  # noqa: PLC0415 - only this process needs these libraries
 
-    if "--stage" in stage:
-        from meshinfer.models.sources.hub_staging import stage as fetch  # noqa: PLC0415
+    if "--stage" in options:
+        from meshinfer.models.sources.hub_staging import stage  # noqa: PLC0415
 
-        fetch(ModelId(what), ModelStore(root), [*stage][1:], watch)
+        stage(ModelId(what), ModelStore(root), options[1:], watch)
         return ModelId(what)
     from meshinfer.models.pull import follow, pull  # noqa: PLC0415
 
-    extras = [option.removeprefix(_EXTRA) for option in stage if option.startswith(_EXTRA)]
-    if _FOLLOW in stage:
+    extras = [option.removeprefix(_EXTRA) for option in options if option.startswith(_EXTRA)]
+    if _FOLLOW in options:
         follow(ModelId(what), ModelStore(root), watch, extras)
         return ModelId(what)
     found = pull(
@@ -168,7 +168,7 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
         watch.progress,
         should_stop=watch.should_stop,
         local=False,
-        check_for_update=_NO_UPDATE not in stage,
+        check_for_update=_NO_UPDATE not in options,
         notify=lambda note: _print_message({"note": note}),
         mesh_extras=extras,
     )

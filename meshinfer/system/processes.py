@@ -22,12 +22,15 @@ from __future__ import annotations
 
 import json
 import os
+import queue
 import socket
 import struct
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -336,6 +339,46 @@ class MessageSocket:
             pieces.append(piece)
             count -= len(piece)
         return b"".join(pieces)
+
+
+class WorkerProcess:
+    """A server that runs `module`, with one request at a time on each socket. It ends when this object is not used any more."""
+
+    def __init__(self, module: str, purpose: str, max_bytes: int, sockets: int = 1) -> None:
+        """Start the process. Raises MeshinferError if that fails."""
+        self._has_ended = False
+        self._free: queue.SimpleQueue[MessageSocket] = queue.SimpleQueue()
+        try:
+            self._process, ends = start_child(module_command(module, SOCKET_ARGUMENT), sockets=sockets)
+        except OSError as error:
+            raise MeshinferError(f"no process can be started to {purpose}: {error}") from error
+        for end in ends:
+            self._free.put(MessageSocket(end, max_bytes))
+            weakref.finalize(self, end.close)
+        threading.Thread(target=self._process.wait, name=f"end of {module}", daemon=True).start()
+
+    @property
+    def is_alive(self) -> bool:
+        return not self._has_ended and self._process.returncode is None  # the thread that waits for it sets this
+
+    def end(self) -> None:
+        self._has_ended = True
+        self._process.kill()
+
+    @contextmanager
+    def connection(self) -> Generator[MessageSocket]:
+        """A socket for one request and its reply. Blocks until one is free. After any error, the process is unusable."""
+        connection = self._free.get()
+        try:
+            yield connection
+        except (EOFError, OSError):
+            self._has_ended = True
+            raise
+        except BaseException:
+            self._process.kill()  # it may have received half of the request, or reply late
+            raise
+        finally:
+            self._free.put(connection)
 
 
 # --- jobs -----------------------------------------------------------------------------------------

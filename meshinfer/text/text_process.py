@@ -8,9 +8,7 @@ the vocabulary: that happens for every token, and must not wait for another proc
 from __future__ import annotations
 
 import logging
-import queue
 import threading
-import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache, partial
@@ -20,7 +18,7 @@ from typing import Any
 import msgspec
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_command, reported_error, start_child
+from meshinfer.system.processes import WorkerProcess, reported_error
 from meshinfer.text.files import tokenizer_time
 from meshinfer.text.interface import KEPT_RECIPES, EncodedInput, Recipe, TextSide
 from meshinfer.text.tokens.detokenizer import TokenBytes
@@ -44,30 +42,11 @@ class _Ended(MeshinferError):
         )
 
 
-class PromptProcess:
-    """One process of `prompt_process`. It ends when this object is not used any more."""
+class PromptProcess(WorkerProcess):
+    """One process of `prompt_process`."""
 
     def __init__(self) -> None:
-        """Start the process. Raises MeshinferError if that fails."""
-        self._has_ended = False
-        self._free: queue.SimpleQueue[MessageSocket] = queue.SimpleQueue()
-        command = module_command("meshinfer.text.prompt_process", SOCKET_ARGUMENT)
-        try:
-            self._process, connections = start_child(command, sockets=_CONNECTIONS)
-        except OSError as error:
-            raise MeshinferError(f"no process can be started to tokenize prompts: {error}") from error
-        for connection in connections:
-            self._free.put(MessageSocket(connection, STEP_BYTES))
-            weakref.finalize(self, connection.close)
-        threading.Thread(target=self._process.wait, name="end of a prompt process", daemon=True).start()
-
-    @property
-    def is_alive(self) -> bool:
-        return not self._has_ended and self._process.returncode is None  # the thread that waits for it sets this
-
-    def end(self) -> None:
-        self._has_ended = True
-        self._process.kill()
+        super().__init__("meshinfer.text.prompt_process", "tokenize prompts", STEP_BYTES, _CONNECTIONS)
 
     def ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Call the method `name` in the process, and return its result. Blocks.
@@ -76,18 +55,12 @@ class PromptProcess:
             _Ended: the process has ended. Or any error of the method.
         """
         request = pack_in_steps((name, arguments, options))
-        connection = self._free.get()
         try:
-            send_packed(connection, request)
-            outcome, value = receive_value(connection, as_tuples=True)
+            with self.connection() as connection:
+                send_packed(connection, request)
+                outcome, value = receive_value(connection, as_tuples=True)
         except (EOFError, OSError):
-            self._has_ended = True
             raise _Ended from None
-        except BaseException:
-            self._process.kill()  # it may have received half of the request
-            raise
-        finally:
-            self._free.put(connection)
         return result_of(outcome, value)
 
 

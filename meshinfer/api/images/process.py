@@ -8,22 +8,12 @@ The reply has the fields of an `Image`, or is an `error_line`.
 from __future__ import annotations
 
 import sys
-import threading
 import warnings
-import weakref
 from contextlib import suppress
 from dataclasses import astuple
 
-from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.system.processes import (
-    SOCKET_ARGUMENT,
-    MessageSocket,
-    error_line,
-    module_command,
-    parent_socket,
-    reported_error,
-    start_child,
-)
+from meshinfer.base.errors import BadInput
+from meshinfer.system.processes import MessageSocket, WorkerProcess, error_line, parent_socket, reported_error
 from meshinfer.wire.images import Image
 from meshinfer.wire.large_values import STEP_BYTES, pack, pack_in_steps, receive_value, send_packed
 
@@ -33,36 +23,23 @@ IDLE_SECONDS = 120.0
 """Without images, the process ends after this time. The next image waits 0.3 s for another one."""
 
 
-class _Child:
-    """One process. It ends when this object is not used any more."""
-
-    def __init__(self) -> None:
-        try:
-            self.process, (end,) = start_child(module_command(__name__, SOCKET_ARGUMENT), sockets=1)
-        except OSError as error:
-            raise MeshinferError(f"no process can be started to decode images: {error}") from error
-        self.connection = MessageSocket(end, STEP_BYTES)
-        weakref.finalize(self, end.close)
-        threading.Thread(target=self.process.wait, name="end of an image process", daemon=True).start()
-
-
 class ImageProcess:
     """Starts the process when it is needed. For one thread at a time."""
 
     def __init__(self) -> None:
-        self._child: _Child | None = None
+        self._child: WorkerProcess | None = None
 
     def decode(self, given: str | bytes, is_low_detail: bool) -> Image:
         """Decode base64, a data URL or a file. Blocks. Raises the errors of `decoding.decode`."""
         request = pack_in_steps((given, is_low_detail))
         for _ in range(2):  # the process may have ended because it was idle
-            child, self._child = self._child or _Child(), None
+            child, self._child = self._child or WorkerProcess(__name__, "decode images", STEP_BYTES), None
             try:
-                send_packed(child.connection, request)
-                if not child.connection.poll(DECODE_SECONDS):
-                    child.process.kill()
-                    raise BadInput(f"was not decoded within {DECODE_SECONDS:.0f} s", do="send a smaller image")
-                reply = receive_value(child.connection)
+                with child.connection() as connection:
+                    send_packed(connection, request)
+                    if not connection.poll(DECODE_SECONDS):
+                        raise BadInput(f"was not decoded within {DECODE_SECONDS:.0f} s", do="send a smaller image")
+                    reply = receive_value(connection)
             except (EOFError, OSError):
                 continue
             self._child = child
