@@ -690,7 +690,10 @@ RENAMED = {
     "api.generation:reserved_context": "retired.api:reserved_context",
     "api.ollama_models:CARD_SECONDS": "api.naming.models:CARD_SECONDS",
     "api.openai_request:MAX_BIASES": "api.parameters.sampling_options:MAX_BIASES",
-    "api.generation:Prepared": "api.generation:PreparedSessions",
+    "api.generation:Prepared": "api.preparation:PreparedSessions",
+    "api.generation:MOST_COUNTED_TOKENS": "api.preparation:MOST_COUNTED_TOKENS",
+    "api.generation:seed_for": "api.preparation:seed_for",
+    "api.model_lookup:taken": "api.naming.model_lookup:import_if_needed",
     "api.answer:InFlight": "api.generation:InFlight",
     "api.control:prediction_to_json": "api.previews:prediction_to_json",
     "api.openai_chat:MAX_CHOICES": "api.openai_request:MAX_CHOICES",
@@ -782,7 +785,18 @@ RENAMED = {
     "models.store:Staging": "models.store:PartialModel",
     "pipeline.agent_link:AgentLink": "pipeline.connections.agent_connection:AgentConnection",
     "pipeline.doors:Doors": "pipeline.connections.channels:Channels",
-    "pipeline.head:Head": "pipeline.first_stage:FirstStage",
+    "pipeline.head:Head": "testing.first_stage:FirstStage",
+    "pipeline.first_stage:FirstStage": "testing.first_stage:FirstStage",
+    "planning.explain:binds": "planning.reports.plan_texts:binds",
+    "planning.explain:declined": "planning.reports.plan_texts:declined",
+    "engine.mlx.stepping:Stepper": "engine.mlx.stepping:MlxStage",
+    "serving.placement.eviction:sparing_count": "serving.placement.fallback_steps:sparing_count",
+    "serving.placement.eviction:in_8_bits": "serving.placement.fallback_steps:in_8_bits",
+    "serving.placement.eviction:last_resorts": "serving.placement.fallback_steps:last_resorts",
+    "serving.placement.eviction:preview_first": "serving.placement.fallback_steps:preview_first",
+    "planning.terms:Node": "planning.search.objective:NodeKey",
+    "planning.failovers:disk_repair": "retired.planning:disk_repair",
+    "serving.text.mlx_lm_files:call_parser": "retired.call_parsers:call_parser",
     "pipeline.head:MAX_RETURNING": "pipeline.scheduling.waiting_sessions:MAX_WAITING_RESUMED",
     "pipeline.head:MAX_WAITING": "pipeline.scheduling.waiting_sessions:MAX_WAITING",
     "pipeline.patience:Patience": "pipeline.scheduling.step_timeout:StepTimeout",
@@ -924,7 +938,12 @@ _THIS_NODE = {"ports": "this_node"}
 _ARITHMETIC = {"computes_float32": "arithmetic"}
 RENAMED_MEMBERS = {
     # arguments of functions and methods
-    "api.generation:seed_for": {"choice": "answer"},
+    "api.generation:Generation": {
+        name: f"retired.api:generation_{name}"
+        for name in ("client", "stores_cache", "own_settings", "given", "dates", "recent_prompts", "told")
+    },
+    "planning.failover.disk_repair:DiskRepair": {"best": "retired.planning:best_disk_repair"},
+    "api.preparation:seed_for": {"choice": "answer"},
     "api.generation:session_id_for": {"choice": "answer"},
     "api.admin.previews:prediction_to_json": {"told": "prediction"},
     "cli.agents.instances:Loader": {"placement": "retired.cli:loader_placement"},
@@ -976,7 +995,7 @@ RENAMED_MEMBERS = {
     "engine.mlx.stage:Stage": {"rehearse": "warm_up"},
     "engine.mlx.drafting.draft_model:DraftModel": {"guess": "propose", "read": "prefill", "unread": "uncached"},
     "wire.steps:StepControl": {"has_guesses": "has_draft_tokens"},
-    "engine.mlx.stepping:Stepper": {
+    "engine.mlx.stepping:MlxStage": {
         "rehearse": "warm_up",
         "take_place": "set_stage",
         "tolerates_padding": "retired.batching:tolerates_padding",
@@ -1111,7 +1130,7 @@ RENAMED_MEMBERS = {
     "mesh.key_copies:KeyCopies": {"outbid_again": "retired.first_calls:outbid_again"},
     "models.sources.hub_repository:HubFile.__init__": {"sha256": "etag"},
     # calls of the first release that do not fit any more
-    "api.generation:PreparedSessions.__init__": {OTHER_CALLS: "retired.first_calls:prepared"},
+    "api.preparation:PreparedSessions.__init__": {OTHER_CALLS: "retired.first_calls:prepared"},
     "engine.mlx.caches.kv_cache:CacheTable.apply": {OTHER_CALLS: "retired.first_calls:apply"},
     "engine.interface:MemoryReading.__init__": {OTHER_CALLS: "retired.first_calls:memory_reading"},
     "mesh.key_copies:KeyCopies.proved": {OTHER_CALLS: "retired.first_calls:proved"},

@@ -26,7 +26,7 @@ from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.response import GenerationResponse
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.images.reader import ImageReader
-from meshinfer.api.naming.model_lookup import known_model, model_with_id, names_in, taken, up_to_date
+from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_with_id, names_in, up_to_date
 from meshinfer.api.naming.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
@@ -34,7 +34,7 @@ from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.parameters.model_defaults import given_parameters
 from meshinfer.api.parameters.request_fields import allows_storing
-from meshinfer.api.prompting.cache_misses import RecentPrompts
+from meshinfer.api.preparation import RequestContext
 from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.tokenize import TokenisingApi
 from meshinfer.api.security.client_keys import client_key_id, needs_owner
@@ -82,8 +82,8 @@ class InferenceApi:
         self._responses = ResponsesApi()
         self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
-        self._dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
-        self._recent_prompts, self._told = RecentPrompts(), set[tuple[str, str]]()
+        dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
+        self._shared_context = RequestContext(dates=dates)
 
     def routes(self) -> list[Route]:
         adapters = {**ADAPTERS, "/v1/responses": self._responses.adapt}
@@ -105,44 +105,48 @@ class InferenceApi:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects it
-            meant = await (model_with_id if adapt is adapt_bench else known_model)(self._backend, name)
+            model = await (model_with_id if adapt is adapt_bench else known_model)(self._backend, name)
             if adapt is not adapt_bench:  # it measures weights, whatever their names
-                names_in(self._backend).require_usable(name, meant)
-            body = {**given, "model": _for_adapter(name, meant)} if meant else given
+                names_in(self._backend).require_usable(name, model)
+            body = {**given, "model": _for_adapter(name, model)} if model else given
             request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
-            own_name, key_id = name if meant and meant.own else "", client_key_id(request)
+            own_name, key_id = name if model and model.own else "", client_key_id(request)
             facts = RequestFacts(request_id, int(time.time()), as_delta, name, own_name, key_id)
             if is_whole and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
-                ask, dialect = adapt(body, facts)
+                generation_input, dialect = adapt(body, facts)
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
-                ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
+                generation_input, dialect = await trio.to_thread.run_sync(adapt, body, facts)
             if key_id:
-                if ask.unload:
+                if generation_input.unload:
                     raise needs_owner("unload a model")
-                ask = replace(ask, keep_alive_seconds=None)  # apps send one with every request
-            if meant:
-                ask = replace(ask, model_id=meant.model_id)
-                await self._provide(meant, ask, may_store=not key_id)
+                generation_input = replace(
+                    generation_input, keep_alive_seconds=None
+                )  # apps send one with every request
+            if model:
+                generation_input = replace(generation_input, model_id=model.model_id)
+                await self._provide(model, generation_input, may_store=not key_id)
+                self._backend.registry.last_used[model.model_id] = plain_name(name)
+            context = replace(
+                self._shared_context,
+                client_key_id=key_id,
+                client=client_key(request),
+                stores_cache=allows_storing(given, request.headers.getlist("cache-control")),
+                own_settings=model.settings if model else self._shared_context.own_settings,
+                given=given_parameters(given),
+            )
             generation = Generation(
-                ask,
+                generation_input,
                 request_id,
                 self._backend,
                 self._library,
                 self._settings,
                 self._metrics,
                 images=self._images,
-                client_key_id=key_id,
+                context=context,
             )
-            generation.dates, generation.recent_prompts, generation.told = self._dates, self._recent_prompts, self._told
-            generation.given = given_parameters(given)
-            if meant:
-                generation.own_settings = meant.settings
-                self._backend.registry.last_used[meant.model_id] = plain_name(name)
-            generation.stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
             generation.progress.client = client_name(program)
-            generation.client = client_key(request)
             # Codex recognises a full context only in `response.failed`; other clients expect the status.
             is_codex = path == "/v1/responses" and "codex" in f"{program} {request.headers.get('originator')}".lower()
             return GenerationResponse(
@@ -151,12 +155,12 @@ class InferenceApi:
 
         return respond
 
-    async def _provide(self, meant: MeantModel, ask: GenerationInput, *, may_store: bool) -> None:
-        """Only a request that runs a model takes it from another program. The model itself counts an image's tokens."""
-        if ask.only_counted and not any(sources_in(ask.messages)):
-            await up_to_date(self._backend, meant)
-        elif not (ask.unload and ask.max_new_tokens == 0):
-            await taken(self._backend, meant, may_store=may_store)
+    async def _provide(self, model: MeantModel, generation_input: GenerationInput, *, may_store: bool) -> None:
+        """Import the model from another program's store if the request runs it. Counting an image's tokens runs it too."""
+        if generation_input.only_counted and not any(sources_in(generation_input.messages)):
+            await up_to_date(self._backend, model)
+        elif not (generation_input.unload and generation_input.max_new_tokens == 0):
+            await import_if_needed(self._backend, model, may_store=may_store)
 
     async def _cancel(self, request: Request) -> Response:
         """Cancel all choices of a request, by the id of its response or its x-request-id header."""
@@ -175,9 +179,9 @@ class InferenceApi:
         return JSONResponse({"id": named, "cancelled": True})
 
 
-def _for_adapter(name: str, meant: MeantModel) -> str:
+def _for_adapter(name: str, model: MeantModel) -> str:
     """Adapters know only the names of the catalogue and the hub, and repeat them in the response."""
     with suppress(BadInput):
-        if parse_model_name(name) == meant.model_id:
+        if parse_model_name(name) == model.model_id:
             return name
-    return meant.model_id
+    return model.model_id

@@ -110,8 +110,12 @@ def _on_same_node(query: PlanQuery, usual: Preview) -> Preview:
     best = there.plans[0]
 
     def predicted(plan: Plan) -> Plan:
-        given = query.topology, query.card, query.workload, query.prefill_chunk_tokens
-        plan = replace(plan, prediction=predict_placement(plan.placement, *given))
+        plan = replace(
+            plan,
+            prediction=predict_placement(
+                plan.placement, query.topology, query.card, query.workload, query.prefill_chunk_tokens
+            ),
+        )
         return replace(
             plan, reason=plan_texts.reasons(query.topology, query.card, (best, plan), (), query.constraints)[1]
         )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from operator import attrgetter
 from typing import Any
 
-from meshinfer.api.generation import usual_context
+from meshinfer.api.generation import Generation, usual_context
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, mesh_name
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
@@ -33,3 +35,21 @@ def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]
     if not isinstance(name, str) or len(name) > MAX_NAME_CHARACTERS:
         return body
     return {**body, "model": mesh_name(name, held())}
+
+
+def _in_context(name: str) -> property:
+    """An attribute of `Generation` that is now a field of its frozen `context`."""
+
+    def assign(generation: Generation, value: object) -> None:
+        generation.context = replace(generation.context, **{name: value})
+
+    return property(attrgetter(f"context.{name}"), assign)
+
+
+generation_client = _in_context("client")
+generation_stores_cache = _in_context("stores_cache")
+generation_own_settings = _in_context("own_settings")
+generation_given = _in_context("given")
+generation_dates = _in_context("dates")
+generation_recent_prompts = _in_context("recent_prompts")
+generation_told = _in_context("told")

@@ -121,7 +121,7 @@ class Batcher(RotatingMicroBatches):
 
 @property
 def tolerates_padding(self: Any) -> bool:
-    """`Stepper.tolerates_padding`: whether prompts of different length can share a step, the shorter ones padded on the right.
+    """`MlxStage.tolerates_padding`: whether prompts of different length can share a step, the shorter ones padded on the right.
 
     Keys and values of padding are masked and rolled away. A recurrent state also includes the padding, and the
     model must undo that. In mlx-lm 0.32.2, nemotron_h does not: of two prompts of 11 and 2 tokens, the second gets

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.costs.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
+from meshinfer.planning.failover.disk_repair import FITS_MEMORY, DiskRepair
+from meshinfer.planning.failover.failovers import repair_from_disk
+from meshinfer.planning.failover.losses import PlacedModel
 from meshinfer.planning.plan import NodeLoss, Plan, Preview, Refusal
 from meshinfer.serving.placement.losses import with_losses
 from meshinfer.serving.this_node import ThisNode
@@ -52,3 +55,24 @@ def without(nodes: frozenset[NodeId], topology: Topology) -> Topology:
 async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
     """The nodes of the chosen plan without which its model could not be placed again."""
     return (await with_losses(this_node, preview)).losses
+
+
+def disk_repair(
+    placed: PlacedModel,
+    topology: Topology,
+    lost: Collection[NodeId],
+    tokens: int,
+    chunk_tokens: int,
+    *,
+    images: bool = False,
+    unfit: Collection[NodeId] = (),
+) -> Plan | str:
+    """`repair_from_disk` as a plan, or why there is none. Empty if a repair in memory goes first."""
+    outcome = repair_from_disk(placed, topology, lost, tokens, chunk_tokens, images=images, unfit=unfit)
+    return outcome.plan or ("" if outcome is FITS_MEMORY else outcome.why_not)
+
+
+def best_disk_repair(self: DiskRepair, tokens: int) -> Plan | str:
+    """`DiskRepair.outcome` as a plan, or why there is none."""
+    outcome = self.outcome(tokens)
+    return outcome.plan or outcome.why_not

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from fnmatch import fnmatch
 from pathlib import Path
 
 import httpx
@@ -56,7 +57,8 @@ def test_the_import_contract_lists_every_command():
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))
     (contract,) = (each for each in project["tool"]["importlinter"]["contracts"] if each["name"].startswith("Commands"))
 
-    assert {*contract["protected_modules"]} == command_modules(get_command(app))
+    modules = command_modules(get_command(app))
+    assert [each for each in modules if not any(fnmatch(each, p) for p in contract["protected_modules"])] == []
 
 
 def test_the_python_api_loads_no_command():

@@ -15,7 +15,7 @@ from mlx_lm.models.cache import KVCache, RotatingKVCache
 from meshinfer.engine.mlx.loading.loader import LoadedSeat
 from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
 from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY, make_model
@@ -25,14 +25,14 @@ LATE = ([3] * 11, [8, 1])
 ROWS, CHUNK = 4, 8
 
 
-def steppers(name: str, cuts: Sequence[int], make: Callable[[str], nn.Module] = make_model) -> list[Stepper]:
+def steppers(name: str, cuts: Sequence[int], make: Callable[[str], nn.Module] = make_model) -> list[MlxStage]:
     layer_count = Structure.probe(make(name)).layer_count
     edges = itertools.pairwise([0, *cuts, layer_count])
     return [stepper_of(LoadedSeat(Stage(make(name), start, end), name, VOCABULARY, 0)) for start, end in edges]
 
 
-def stepper_of(seat: LoadedSeat) -> Stepper:
-    return Stepper(seat, max_rows=ROWS, max_tokens=ROWS * CHUNK, context_tokens=512)
+def stepper_of(seat: LoadedSeat) -> MlxStage:
+    return MlxStage(seat, max_rows=ROWS, max_tokens=ROWS * CHUNK, context_tokens=512)
 
 
 class LockstepBatch(MicroBatches):
@@ -62,7 +62,7 @@ class LockstepBatch(MicroBatches):
 class LocalPipeline:
     """All stages in one process, with greedy sampling."""
 
-    def __init__(self, stages: list[Stepper]) -> None:
+    def __init__(self, stages: list[MlxStage]) -> None:
         self.stages = stages
         self.tokens: list[int] = []
         self.log: list[StepControl] = []

@@ -21,7 +21,7 @@ from meshinfer.engine.mlx.loading import loader
 from meshinfer.engine.mlx.loading.loader import open_model
 from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
@@ -141,9 +141,9 @@ class FragilePipeline:
         """Changes the control part of a step on its way to the next stage."""
         self.stages = [self.new_stage(seat) for seat in range(len(seats))]
 
-    def new_stage(self, seat: int) -> Stepper:
+    def new_stage(self, seat: int) -> MlxStage:
         start, end = self.edges[seat : seat + 2]
-        stepper = Stepper(
+        stepper = MlxStage(
             self.load_layers(start, end),
             max_rows=CONCURRENCY,
             max_tokens=max_step_tokens(self.load),

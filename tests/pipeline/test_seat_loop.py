@@ -11,7 +11,7 @@ import pytest
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.loading import loader
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
@@ -58,14 +58,14 @@ class OriginChannel:
         return True
 
 
-def one_seat() -> tuple[FragilePipeline, Stepper]:
+def one_seat() -> tuple[FragilePipeline, MlxStage]:
     """A tiny model on a single seat."""
     pipeline = FragilePipeline("llama")
     layers = pipeline.structure.layer_count
     placement = replace(pipeline.load.placement, seats=(Seat(pipeline.load.placement.seats[0].node_id, 0, layers),))
     pipeline.load = replace(pipeline.load, placement=placement)
     stage = Stage(sharp_model("llama"), 0, layers, pipeline.structure)
-    stepper = Stepper(loader.LoadedSeat(stage, "llama", VOCABULARY, 0), max_rows=4, max_tokens=64, context_tokens=256)
+    stepper = MlxStage(loader.LoadedSeat(stage, "llama", VOCABULARY, 0), max_rows=4, max_tokens=64, context_tokens=256)
     return pipeline, stepper
 
 

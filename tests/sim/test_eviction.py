@@ -16,7 +16,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.planning.capacity.pool_sizes import pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.eviction import preview_first
+from meshinfer.serving.placement.fallback_steps import preview_first
 from meshinfer.serving.placement.remembered_loads import FILE_NAME
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode

@@ -72,7 +72,7 @@ from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.serving.instances import Instance, is_extra_among
-from meshinfer.serving.placement.eviction import preview_first
+from meshinfer.serving.placement.fallback_steps import preview_first
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import parse_kv_choice

@@ -36,7 +36,7 @@ from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.response import ProgressLines
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import shown, what_is
-from meshinfer.api.naming.model_lookup import known_model, model_with_id, name_keeper, names_in, taken
+from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_with_id, name_keeper, names_in
 from meshinfer.api.naming.model_names import MeantModel, ModelNames
 from meshinfer.api.parameters.request_fields import node_named
 from meshinfer.api.spec.endpoints import JSON, LINES
@@ -228,7 +228,7 @@ async def take_found_model(backend: Backend, name: object) -> None:
         MeshinferError: the same errors as a pull.
     """
     if isinstance(name, str) and (meant := await known_model(backend, name)):
-        await taken(backend, meant)
+        await import_if_needed(backend, meant)
 
 
 def follow_pull(
@@ -351,7 +351,7 @@ class FetchingApi(Endpoints):
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
         meant = await model_with_id(self._backend, name)
-        model_id = (await taken(self._backend, meant)).model_id if meant else parse_model_name(name)
+        model_id = (await import_if_needed(self._backend, meant)).model_id if meant else parse_model_name(name)
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}
 

@@ -61,7 +61,7 @@ async def model_with_id(backend: Backend, text: str) -> MeantModel | None:
 
 
 async def _meant_here(backend: Backend, name: str, more: tuple[ModelId, ...]) -> MeantModel | None:
-    """A name of this laptop's Ollama means its model, unless another laptop offers the very same."""
+    """Resolve a name. The local Ollama store takes precedence, unless another node has an identical model."""
     meant = await _resolved(names_in(backend, more), name)
     if meant is None or meant.own or meant.found or not is_of_ollama(meant.model_id):
         return meant
@@ -130,7 +130,7 @@ async def usable_model(backend: Backend, name: str) -> MeantModel:
 
 async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -> MeantModel:
     """As `usable_model`. A model that only another program holds is stored, without a download, which raises as a pull does."""
-    return await taken(backend, await usable_model(backend, name), may_store=may_store)
+    return await import_if_needed(backend, await usable_model(backend, name), may_store=may_store)
 
 
 async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
@@ -142,7 +142,7 @@ async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
     return meant
 
 
-async def taken(backend: Backend, meant: MeantModel, *, may_store: bool = True) -> MeantModel:
+async def import_if_needed(backend: Backend, meant: MeantModel, *, may_store: bool = True) -> MeantModel:
     """As `up_to_date`, and store the model if only another program holds it. Without `may_store`, that raises Forbidden."""
     if found := (await up_to_date(backend, meant)).found:
         if not may_store:

@@ -20,7 +20,7 @@ from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.response import ProgressLines
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
-from meshinfer.api.naming.model_lookup import known_model, model_to_run, name_keeper, names_in, taken
+from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_to_run, name_keeper, names_in
 from meshinfer.api.naming.model_names import MeantModel, own_name
 from meshinfer.api.ollama.details import parameter_count
 from meshinfer.api.ollama.models import chat_templates, progress_line
@@ -99,7 +99,7 @@ class OwnModelsApi(Endpoints):
 
         async def job() -> None:
             known = await known_model(self._backend, wanted.base)
-            base = await (taken(self._backend, known) if known else self._pulled(wanted.base, pulls))
+            base = await (import_if_needed(self._backend, known) if known else self._pulled(wanted.base, pulls))
             # No other name has the plain weights then, so inherited settings could never be removed.
             is_reset = name.casefold() == base.name.casefold() == base.model_id.casefold()
             inherited = ModelSettings() if is_reset else base.settings

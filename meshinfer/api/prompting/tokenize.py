@@ -13,7 +13,6 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.generation import MOST_COUNTED_TOKENS
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.response import json_made_in_thread
 from meshinfer.api.http.routing import Endpoints, route
@@ -25,6 +24,7 @@ from meshinfer.api.naming.models import facts_in_time
 from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.parameters.model_defaults import configured_text, given_parameters, with_defaults
 from meshinfer.api.parameters.request_fields import Int, Tolerant, refuse_misspelt, without_nulls
+from meshinfer.api.preparation import MOST_COUNTED_TOKENS
 from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings

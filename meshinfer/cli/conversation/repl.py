@@ -334,8 +334,15 @@ class Conversation:
 
     def _save_file(self, name: str) -> None:
         dials, path = self.dials, self._saved / f"{name}.json"
-        parameters = dials.max_tokens, dials.temperature, dials.seed, dict(dials.options), self._context_tokens
-        saved = _Saved(dials.model, self.messages, *parameters)
+        saved = _Saved(
+            dials.model,
+            self.messages,
+            dials.max_tokens,
+            dials.temperature,
+            dials.seed,
+            dict(dials.options),
+            self._context_tokens,
+        )
         try:
             write_atomically(path, msgspec.json.format(msgspec.json.encode(saved)))
         except OSError as error:

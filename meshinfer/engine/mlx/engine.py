@@ -1,4 +1,4 @@
-"""MLX behind the engine interface (`engine.interface`). Its stages are `engine.mlx.stepping.Stepper`.
+"""MLX behind the engine interface (`engine.interface`). Its stages are `engine.mlx.stepping.MlxStage`.
 
 Modules that use MLX are imported inside functions here, because `prepare_process` has to run before MLX is imported.
 """
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
     from meshinfer.engine.mlx.drafting.draft_model import DraftModel
     from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver
-    from meshinfer.engine.mlx.stepping import Stepper
+    from meshinfer.engine.mlx.stepping import MlxStage
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
     from meshinfer.wire.runner_control import LoadSeat
@@ -50,7 +50,7 @@ class MlxEngine(Engine):
     """Runs mlx-lm's models on Metal, CUDA or a CPU."""
 
     def __init__(self) -> None:
-        self._stepper: Stepper | None = None
+        self._stepper: MlxStage | None = None
         self._weight_bytes = 0
         """Of the seat's own layers."""
         self._loaded_bytes = 0
@@ -96,12 +96,12 @@ class MlxEngine(Engine):
         measured = measure_speeds(kinds, platform, seconds - (TRIAL_SECONDS if memory_bytes else 0.0))
         return measured, try_memory(memory_bytes) if memory_bytes else None
 
-    def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Stepper:
+    def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> MlxStage:
         platform = _prepared()
         from meshinfer.engine.mlx.drafting.mtp_head import load_head
         from meshinfer.engine.mlx.loading.loader import load_seat
         from meshinfer.engine.mlx.machine.memory import bound_freed_buffers, read_memory
-        from meshinfer.engine.mlx.stepping import Stepper
+        from meshinfer.engine.mlx.stepping import MlxStage
         from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 
         bound_freed_buffers(_freed_buffers_bytes(platform, load, 0))
@@ -120,7 +120,7 @@ class MlxEngine(Engine):
             kv_format=placement.kv_format,
             expert_slots=seat.offload.expert_slots,
         )
-        self._stepper = stepper = Stepper(
+        self._stepper = stepper = MlxStage(
             loaded,
             max_rows=placement.concurrency,
             max_tokens=max_step_tokens(load),
@@ -134,8 +134,14 @@ class MlxEngine(Engine):
             if stepper.draft is None:
                 self._drop_draft(stepper)
         if placement.mtp and loaded.stage.is_last and loaded.leads and (load.draft_path or not placement.draft):
-            directories = Path(load.model_path), Path(load.draft_path or load.model_path)
-            stepper.mtp = load_head(*directories, loaded, platform, _after(loaded, progress), files_pending)
+            stepper.mtp = load_head(
+                Path(load.model_path),
+                Path(load.draft_path or load.model_path),
+                loaded,
+                platform,
+                _after(loaded, progress),
+                files_pending,
+            )
         self._loaded_bytes = read_memory().active
         self._files_pending = files_pending
         self._set_vision(stepper, load)
@@ -173,7 +179,7 @@ class MlxEngine(Engine):
 
         return reporting_out_of_memory()
 
-    def _set_vision(self, stepper: Stepper, load: LoadSeat) -> None:
+    def _set_vision(self, stepper: MlxStage, load: LoadSeat) -> None:
         """Give the first seat a vision encoder, which reads nothing yet, or free it."""
         if not (load.placement.vision and load.seat_index == 0):
             stepper.vision, self._tower_bytes = None, 0
@@ -183,7 +189,7 @@ class MlxEngine(Engine):
             stepper.vision = encoder = MlxVisionEncoder(Path(load.model_path), _prepared(), self._files_pending)
             self._tower_bytes = encoder.weight_bytes
 
-    def _drop_draft(self, stepper: Stepper) -> None:
+    def _drop_draft(self, stepper: MlxStage) -> None:
         """Free the draft model or the MTP head. A seat never has both."""
         from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
         from meshinfer.engine.mlx.machine.memory import wire_weights

@@ -73,7 +73,7 @@ _STEPS_PER_CLEARING = 512
 """Decode steps between two releases of MLX's freed buffers, as in mlx-lm. Each release costs new allocations afterwards."""
 
 
-class Stepper(PipelineStage):
+class MlxStage(PipelineStage):
     """A stage of the loaded layers of `seat`. It runs steps on the thread that loaded them."""
 
     def __init__(

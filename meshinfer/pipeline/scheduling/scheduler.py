@@ -9,7 +9,7 @@ is next. Each becomes a *step* with the next number, and the last stage answers 
 flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
 
 **Prefix cache.** If this stage has a cache hit for a session, in memory or on disk, or its origin had it open before, every
-stage first reports what it has (a cache lookup, or *recall*). Stages restore what pays from their disks. Missing parts are computed
+stage first reports what it has (a cache lookup, or *recall*). Stages restore blocks from their disks when reading beats recomputing. Missing parts are computed
 (`pipeline.caching.resume`), one chunk per turn while the others run on; then the session joins a micro-batch. Chunks end where the stages
 take snapshots (`pipeline.caching.snapshots`).
 

@@ -3,8 +3,8 @@
 While a plain step is in flight, the draft model prefills what it lacks of the text. Once it has caught up, it drafts the number
 of tokens that gives the highest speed (`pipeline.speculation.draft_length`).
 
-While the other stages verify a draft, the draft model *drafts ahead*: it guesses the token that they will sample after it, and
-continues. If all that was right, the next draft is ready when the step is answered.
+While the other stages verify a draft, the draft model *drafts ahead*: it predicts their next token, and
+continues from there. If the draft and that token are accepted, the next draft is ready when the step is acknowledged.
 
 It sees only a window at the end of the text, so its time and memory do not grow with the context. Passages from further back
 are drafted by prompt lookup.
@@ -37,20 +37,19 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 READ_TOKENS = 16
-"""Least number of tokens that it prefills at once, if there are as many."""
+"""The draft model's smallest prefill chunk."""
 MOST_READ_TOKENS = DRAFT_CHUNK_TOKENS
-"""Memory for longer prefill steps is not reserved for it."""
+"""Its largest chunk, for which memory is reserved."""
 READ_SECONDS = 0.05
-"""It prefills as many tokens at once as take about this time. More would take less time each, but an answer that arrives
-meanwhile waits longer."""
+"""The target time of its chunks. Longer ones are more efficient, but delay an acknowledgement that arrives meanwhile."""
 LEAST_READ = 8
-"""Fewer are prefilled together with the next draft, so that the time of steps can be measured in between."""
+"""Fewer uncached tokens wait for the next draft, so that some steps can be timed without a prefill beside them."""
 _NEW_WINDOW_TOKENS = 256
 """A window begins with this many tokens, and grows to `DRAFT_WINDOW_TOKENS`. With more, each answer waits longer for drafts."""
 _SINK_TOKENS = 4
 """The text's first tokens stay in every window, as attention sinks."""
 _IDLE_SHARE = 0.7
-"""Of the time in which the first stage waited for the latest step, what drafting ahead may take. With more, it delays answers."""
+"""Drafting ahead may take this share of the first stage's latest idle time. More would delay acknowledgements."""
 _failed = WeakSet[Drafter | MtpHead]()
 
 
@@ -122,7 +121,7 @@ class DraftSource:
         return ()
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
-        """A step that samples was answered; after `seconds`, if that time is typical."""
+        """Record an acknowledged step that sampled. `seconds` is None if its time was not typical."""
         del step, answer, seconds, after_rollback
 
 
@@ -143,14 +142,14 @@ class Drafting(DraftSource):
         self._length = DraftLength(times)
         self._session = 0
         self._chunk_tokens = READ_TOKENS
-        """Number of tokens that it prefills at once now."""
+        """The present size of its prefill chunks."""
         self._in_flight: Sequence[int] = ()
         """Its draft for the step in flight, including tokens that were not worth verifying."""
         self._confidences: list[float] = []
         self._continue: Callable[[], None] | None = None
         """Drafts ahead of the step in flight, until that is done."""
         self._ahead: list[Sample] = []
-        """The tokens after that draft. Once the step is answered: those that follow the text, if any do."""
+        """Tokens that were drafted ahead. After the acknowledgement, they stay only if they continue the text."""
         self._idle_seconds = 0.0
         self._skipped = 0
         """Number of tokens between the attention sinks and the rest of the window."""
@@ -265,7 +264,7 @@ class Drafting(DraftSource):
             self._idle_seconds = seconds - (step.sent_at - step.issued_at)
 
     def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
-        """A step of the session was answered; after `seconds`, if that time is typical."""
+        """Record a step with `guesses` draft tokens, of which `right` were accepted. `seconds`: as for `verified`."""
         if self._in_flight:
             self._length.checked(guesses, right, self._confidences)
         self._in_flight, self._continue, self._ahead = (), None, []

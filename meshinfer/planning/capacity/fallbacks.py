@@ -211,9 +211,11 @@ def _most_slots(query: PlanQuery, slots: range) -> int:
     nodes = sorted(staying, key=lambda node: (-node.memory_free_bytes, node.node_id))
     wanted = query.constraints.kv_cache
     kv_format = DEFAULT_KV_FORMAT if wanted in ("", "auto") else wanted
-    pool = query.workload.context_tokens, query.workload.concurrency
-    terms = nodes, query.prefill_chunk_tokens, kv_format, replace(query.constraints, engine=DEFAULT_ENGINE)
-    count = bisect_left(slots, True, key=lambda each: not fits_in_order(query.card, *pool, *terms, each))
+    workload, constraints = query.workload, replace(query.constraints, engine=DEFAULT_ENGINE)
+    fits = partial(fits_in_order, query.card, workload.context_tokens, workload.concurrency, nodes)
+    count = bisect_left(
+        slots, True, key=lambda each: not fits(query.prefill_chunk_tokens, kv_format, constraints, each)
+    )
     return slots[max(0, count - 1)]
 
 

@@ -123,8 +123,9 @@ def fits_in_some_order(
     able = (node for node in nodes if engines_on(node, card))
     largest = sorted(able, key=lambda node: (-node.memory_free_bytes, node.node_id))[: card.layer_count]
     orders = islice(permutations(largest), _MOST_ORDERS)
-    terms = prefill_chunk_tokens, kv_format, constraints
-    return any(fits_in_order(card, context_tokens, 1, order, *terms) for order in orders)
+    return any(
+        fits_in_order(card, context_tokens, 1, order, prefill_chunk_tokens, kv_format, constraints) for order in orders
+    )
 
 
 def fits_in_order(

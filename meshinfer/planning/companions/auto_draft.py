@@ -95,9 +95,9 @@ def priced(query: PlanQuery, placement: Placement, draft: ModelCard) -> AutoDraf
     if auto.is_head and not (placement.engines == MLX_ALONE and all(by_id[it].uses_mtp for it in placement.node_ids)):
         return None
     full = replace(placement, context_tokens=DRAFT_WINDOW_TOKENS, auto_draft=auto)  # so the price holds for any pool
-    terms = placement.seats.index(seat), by_id[seat.node_id], query.prefill_chunk_tokens
-    without = seat_memory(query.card, full, *terms).needs
-    needs = seat_memory(with_draft(query.card, draft), full.as_run, *terms).needs
+    index, node, chunk_tokens = placement.seats.index(seat), by_id[seat.node_id], query.prefill_chunk_tokens
+    without = seat_memory(query.card, full, index, node, chunk_tokens).needs
+    needs = seat_memory(with_draft(query.card, draft), full.as_run, index, node, chunk_tokens).needs
     added = ((pool, size - without.get(pool, 0)) for pool, size in sorted(needs.items()))
     return replace(auto, pool_bytes=tuple((pool, size) for pool, size in added if size > 0))
 

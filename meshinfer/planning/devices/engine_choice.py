@@ -110,10 +110,12 @@ def with_disk_advice(
     if refused.refusals[0].constraint not in {"memory", "cut"}:
         return refused
     kv_format = DEFAULT_KV_FORMAT if constraints.kv_cache in ("", "auto") else constraints.kv_cache
-    terms = prefill_chunk_tokens, kv_format, replace(constraints, disk_experts="now")
+    from_disk = replace(constraints, disk_experts="now")
 
     def fits_on(among: Sequence[NodeCard]) -> bool:
-        return fits_in_order(card, workload.context_tokens, workload.concurrency, among, *terms)
+        return fits_in_order(
+            card, workload.context_tokens, workload.concurrency, among, prefill_chunk_tokens, kv_format, from_disk
+        )
 
     staying = sorted((node for node in nodes if not node.takes_nothing), key=lambda node: -free_for(node, card))
     if fits_on(staying):

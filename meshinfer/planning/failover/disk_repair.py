@@ -48,6 +48,19 @@ def silent_wait_seconds(pause_seconds: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskOutcome:
+    """A repair from a disk, or why there is none."""
+
+    plan: Plan | None = None
+    why_not: str = ""
+    """A clause for users."""
+
+
+FITS_MEMORY = DiskOutcome(why_not="it fits into memory")
+"""A repair in memory goes first."""
+
+
+@dataclass(frozen=True, slots=True)
 class DiskRepair:
     """One search for such a repair."""
 
@@ -61,17 +74,19 @@ class DiskRepair:
     unfit: Collection[NodeId] = ()
     """Nodes whose runners keep failing."""
 
-    def best(self, tokens: int) -> Plan | str:
-        """The repair for a conversation of `tokens`, or why there is none. Its pool is the largest that costs little speed."""
-        if isinstance(fastest := self._fastest(tokens), str):
+    def outcome(self, tokens: int) -> DiskOutcome:
+        """The repair for a conversation of `tokens`. Its pool is the largest that costs little speed."""
+        seats, fastest = self._fastest(tokens)
+        if (least := fastest.plan) is None:
             return fastest
-        seats, least = fastest
         larger = filter(None, (self._with_pool(seats, tokens, each) for each in self._pools(tokens)[:-1]))
-        return next((it for it in larger if not worth_moving(_token_seconds(it), _token_seconds(least))), least)
+        return DiskOutcome(
+            next((it for it in larger if not worth_moving(_token_seconds(it), _token_seconds(least))), least)
+        )
 
     def why_not(self, tokens: int, only_on: NodeId | None = None) -> str:
         """Why a conversation of `tokens` has no repair, as a clause. Empty if it has one."""
-        return found if isinstance(found := self._fastest(tokens, only_on), str) else ""
+        return self._fastest(tokens, only_on)[1].why_not
 
     def longest_tokens(self) -> int:
         """The longest conversation that has a repair."""
@@ -87,8 +102,9 @@ class DiskRepair:
         old = self.old
         engine = old.engines[0] if keeps_blocks and len(old.engines) == 1 else old.forced_engine
         kv_format = old.kv_format if keeps_blocks else old.kv_cache or "q8"
-        terms = self.left.nodes, self.chunk_tokens, kv_format, Constraints(engine=engine)
-        return fits_in_some_order(self.card, tokens, *terms)
+        return fits_in_some_order(
+            self.card, tokens, self.left.nodes, self.chunk_tokens, kv_format, Constraints(engine=engine)
+        )
 
     def beats_memory(self, plan: Plan, tokens: int) -> bool:
         """Whether `plan` goes before a repair in memory with another KV format or engine."""
@@ -97,10 +113,10 @@ class DiskRepair:
         seconds = prefill_seconds(as_if_resident(plan.placement), self.left, self.card, 0, tokens, self.chunk_tokens)
         return seconds > LONGEST_RECOMPUTE_SECONDS
 
-    def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], Plan] | str:
-        """The best seats, and their plan with a pool that just holds the conversation; or why there are none."""
+    def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], DiskOutcome]:
+        """The best seats, and their plan with a pool that just holds the conversation."""
         if why := self._obstacle:
-            return why
+            return [], DiskOutcome(why_not=why)
         best: tuple[list[Seat], Plan] | None = None
         for taker, pool in product(self._takers, self._pools(tokens)[-1:]):
             seats = self._seats(taker)
@@ -108,13 +124,14 @@ class DiskRepair:
             if plan and (best is None or worth_moving(_token_seconds(best[1]), _token_seconds(plan))):
                 best = seats, plan
         if best is None:
-            return "its other weights and its KV cache do not fit"
-        rate = self._known_rate(best[1], tokens)
+            return [], DiskOutcome(why_not="its other weights and its KV cache do not fit")
+        seats, plan = best
+        rate = self._known_rate(plan, tokens)
         if rate >= LEAST_TOKENS_PER_SECOND or self.old.allows_disk_experts:
-            return best
+            return seats, DiskOutcome(plan)
         # Only memory limits the length. Otherwise the listed context would follow each measurement of speed.
         why = self.why_not(CONTEXT_STEP, only_on) if tokens > CONTEXT_STEP else _too_slow(rate)
-        return why or best
+        return seats, DiskOutcome(why_not=why) if why else DiskOutcome(plan)
 
     @property
     def _obstacle(self) -> str:
@@ -195,9 +212,8 @@ class DiskRepair:
         if not placement.has_disk_experts:
             return None
         workload = Workload(images=self.images, cached_tokens=tokens)
-        terms = self.left, self.card
         verdict = validate_placement(
-            placement, *terms, may_fetch=True, prefill_chunk_tokens=self.chunk_tokens, workload=workload
+            placement, self.left, self.card, may_fetch=True, prefill_chunk_tokens=self.chunk_tokens, workload=workload
         )
         return verdict if isinstance(verdict, Plan) else None
 

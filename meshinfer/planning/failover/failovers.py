@@ -17,6 +17,7 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.measured import UNMEASURED_DISK
 from meshinfer.planning.devices.disk_experts import lacking_memory
 from meshinfer.planning.devices.engine_choice import is_measured
+from meshinfer.planning.failover.disk_repair import FITS_MEMORY, DiskOutcome
 from meshinfer.planning.failover.losses import PlacedModel
 from meshinfer.planning.failover.repair import repairs, with_warm_seats
 from meshinfer.planning.failover.replicas import announced_backups, backup_node, backup_report, uses_blocks
@@ -53,10 +54,13 @@ def failovers(
         return
     fatal = {loss.node_id for loss in losses if any(each.instance_id == instance_id for each in loss.instances)}
     for node_id in old.node_ids:
-        terms = placed, topology, [node_id], prefill_chunk_tokens
-        found = _unrepaired(placed, topology, [node_id]) if node_id in fatal else failover_without(*terms)
-        is_short = found.pause_seconds is None or found.shrinks_cache
-        yield (is_short and node_id not in fatal and _from_disk(*terms)) or found
+        if node_id in fatal:
+            yield _unrepaired(placed, topology, [node_id])
+            continue
+        failover = failover_without(placed, topology, [node_id], prefill_chunk_tokens)
+        if failover.pause_seconds is None or failover.shrinks_cache:  # the remaining memory is too small
+            failover = _from_disk(placed, topology, [node_id], prefill_chunk_tokens) or failover
+        yield failover
 
 
 def failover_without(
@@ -92,7 +96,7 @@ def failover_without(
     return failover
 
 
-def disk_repair(
+def repair_from_disk(
     placed: PlacedModel,
     topology: Topology,
     lost: Collection[NodeId],
@@ -101,25 +105,26 @@ def disk_repair(
     *,
     images: bool = False,
     unfit: Collection[NodeId] = (),
-) -> Plan | str:
-    """The repair from a disk for a conversation of `tokens`, or why there is none. Empty if one in memory goes first."""
+) -> DiskOutcome:
+    """The repair from a disk for a conversation of `tokens`. It evicts other models only if that is clearly faster."""
     evicting = replace(placed.disk_repair(topology, lost, chunk_tokens), images=images, unfit=unfit)
     if evicting.fits_memory(tokens, keeps_blocks=True):
-        return ""
-    if isinstance(found := evicting.best(tokens), str):
+        return FITS_MEMORY
+    found = evicting.outcome(tokens)
+    if found.plan is None:
         return found
-    if not evicting.beats_memory(found, tokens):
-        return ""
+    if not evicting.beats_memory(found.plan, tokens):
+        return FITS_MEMORY
     if placed.evictable:
         left = replace(placed, evictable=()).remaining(topology, lost)
-        sparing = replace(evicting, left=left).best(tokens)
-        if isinstance(sparing, Plan) and sparing.objective_seconds < LEAST_GAIN * found.objective_seconds:
+        sparing = replace(evicting, left=left).outcome(tokens)
+        if sparing.plan and sparing.plan.objective_seconds < LEAST_GAIN * found.plan.objective_seconds:
             return sparing
     return found
 
 
 def disk_pause(placed: PlacedModel, plan: Plan, topology: Topology, lost: Collection[NodeId], tokens: int) -> float:
-    """The pause of `disk_repair` once the nodes are lost."""
+    """The pause of `repair_from_disk` once the nodes are lost."""
     failover = _unrepaired(placed, topology, lost, are_lost=True)
     failover = replace(failover, tokens=min(failover.tokens, tokens))
     return _predicted(failover, placed, plan.placement, topology, placed.remaining(topology, lost)).pause_seconds or 0.0
@@ -130,7 +135,7 @@ def _from_disk(placed: PlacedModel, topology: Topology, lost: Collection[NodeId]
     if not (longest := search.longest_tokens()):
         return None
     tokens = min(max(1, failover.tokens), longest)
-    if isinstance(plan := disk_repair(placed, topology, lost, tokens, chunk_tokens), str):
+    if (plan := repair_from_disk(placed, topology, lost, tokens, chunk_tokens).plan) is None:
         return None
     found = _predicted(
         replace(failover, tokens=min(failover.tokens, tokens)), placed, plan.placement, topology, search.left

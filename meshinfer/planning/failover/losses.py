@@ -128,8 +128,9 @@ def _lost(
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
     workload, constraints = placed.last_resort
-    terms = nodes, chunk, placement.kv_format, constraints
-    if not card.embedder and fits_in_order(card, workload.context_tokens, 1, *terms):
+    if not card.embedder and fits_in_order(
+        card, workload.context_tokens, 1, nodes, chunk, placement.kv_format, constraints
+    ):
         return None
     preview = plan(
         as_if_everywhere(left, card), card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk

@@ -138,8 +138,11 @@ def spare_layers(
             if (own or is_backup) and _fits_memory(placement, seat, card, live, absent, chunk_tokens):
                 found += own
             elif is_backup and _copies(backup, placement, seat, card, live):
-                terms = backup, placement, seat, card, live, chunk_tokens
-                found += [(seat.start, seat.end)] if _runs_from_disk(*terms) else ()
+                found += (
+                    [(seat.start, seat.end)]
+                    if _runs_from_disk(backup, placement, seat, card, live, chunk_tokens)
+                    else ()
+                )
     return tuple(found)
 
 

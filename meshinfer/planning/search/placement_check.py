@@ -326,12 +326,13 @@ def exact_only_nodes(topology: Topology) -> str:
 
 def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[int]) -> Plan:
     placement = problem.placement(stages, positions)
-    terms = problem.nodes, problem.prefill_chunk_tokens
-    if problem.expert_slots and (short := lacking_memory(problem.card, placement, *terms)):
-        placement = with_experts_on_disk(problem.card, placement, *terms, short)
+    if problem.expert_slots and (
+        short := lacking_memory(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
+    ):
+        placement = with_experts_on_disk(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens, short)
     else:
         for with_part in (with_head, with_snapshots, with_best_chunk):
-            placement = with_part(problem.card, placement, *terms)
+            placement = with_part(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     memory = memory_in_turn(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     prediction = predict_placement(
         placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens

@@ -66,8 +66,9 @@ def settled(query: PlanQuery, preview: Preview, settling: Settling) -> Preview:
     if chosen.placement != fastest.placement:
         plans = _explained(query, chosen, others, room, is_kept=is_kept)
     if settling.restores_pool and needed_tokens > chosen.placement.pool_tokens:
-        terms = query.topology.nodes, query.card, query.prefill_chunk_tokens
-        if larger := checked(query, grown(chosen.placement, min(GROWTH * needed_tokens, limit), *terms)):
+        pool_tokens, nodes = min(GROWTH * needed_tokens, limit), query.topology.nodes
+        placement = grown(chosen.placement, pool_tokens, nodes, query.card, query.prefill_chunk_tokens)
+        if larger := checked(query, placement):
             plans.insert(0, replace(larger, reason=plans[0].reason))
     marked = (replace(each, placement=replace(each.placement, needed_tokens=needed_tokens)) for each in plans)
     declined = tuple(each for each in preview.declined if each.node_id not in chosen.placement.node_ids)

@@ -22,7 +22,8 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.devices.engines import free_for
-from meshinfer.planning.failover.failovers import disk_pause, disk_repair
+from meshinfer.planning.failover.disk_repair import DiskOutcome
+from meshinfer.planning.failover.failovers import disk_pause, repair_from_disk
 from meshinfer.planning.failover.losses import PlacedModel
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.model_card import ModelCard
@@ -45,7 +46,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 CALM_SECONDS = 3600.0
-"""A switch that is this old no longer counts."""
+"""After this time without a switch, `STAY_SECONDS` is no longer doubled."""
 RETRY_SECONDS = 20.0
 """Interval between attempts to return, while the same nodes are there. Other programs may free memory. It doubles with each
 load that fails, which may have read many GB."""
@@ -89,7 +90,7 @@ class _Loss:
     away: Collection[NodeId]
     """All nodes that the repair must not use."""
     absent: list[Absence]
-    """Those with a seat."""
+    """The absent nodes that had a seat."""
     has_lost_seats: bool
     unfit: Collection[NodeId]
 
@@ -118,7 +119,7 @@ class DiskFailovers:
         return place
 
     async def outlook(self, model_id: ModelId, tokens: int) -> NodeAway | None:
-        """What `ask` decides by, also once the switch is due. None if there will be none."""
+        """The absence that leads to a switch, with the switch's time and pause. None if no switch is expected."""
         return (await self._switch(model_id, tokens, (), images=False))[1]
 
     async def longest_tokens(self, model_id: ModelId) -> int:
@@ -127,7 +128,7 @@ class DiskFailovers:
             return 0
         search = loss.placed.disk_repair(loss.before, loss.away, self._node.settings.prefill_chunk_tokens)
         search = replace(search, unfit=loss.unfit)
-        # The search takes ten plans, and every request asks for the context.
+        # Cached: the search computes about ten plans, and every request needs the result.
         nodes = [(each.node_id, free_for(each, search.card), each.models, each.parts) for each in search.left.nodes]
         key = search.old, search.unfit, loss.away, nodes
         known_for, tokens = self._longest.get(model_id, (None, 0))
@@ -141,7 +142,7 @@ class DiskFailovers:
     async def _switch(
         self, model_id: ModelId, tokens: int, avoid: Collection[NodeId], *, images: bool
     ) -> tuple[Place | None, NodeAway | None]:
-        """The switch, and its time if it has to wait for nodes."""
+        """The placement on a disk, and the absence that decides when it is due."""
         node, waits, tokens = self._node, self._planner.node_waits, max(1, tokens)
         if (loss := await self._loss(model_id, avoid)) is None:
             return None, None
@@ -151,10 +152,10 @@ class DiskFailovers:
             if not (absent := await waits.needed(model_id, tokens)):
                 return None, None
             before = Topology.of((*(each.card for each in absent), *before.nodes), before.links)
-        search = partial(disk_repair, placed, before, loss.away, tokens, node.settings.prefill_chunk_tokens)
-        plan: Plan | str = await node.in_thread(partial(search, images=images, unfit=loss.unfit))
-        if isinstance(plan, str):
-            log.debug("%s does not continue from a disk: %s", model_id, plan or "it fits into memory")
+        search = partial(repair_from_disk, placed, before, loss.away, tokens, node.settings.prefill_chunk_tokens)
+        outcome: DiskOutcome = await node.in_thread(partial(search, images=images, unfit=loss.unfit))
+        if (plan := outcome.plan) is None:
+            log.debug("%s does not continue from a disk: %s", model_id, outcome.why_not)
             return None, None
         new = plan.placement
         workload = Workload(new.context_tokens, new.concurrency, images=images)
@@ -222,7 +223,7 @@ class DiskFailovers:
                         log.info("%s stays on the disk: %s", instance.placement.model_id, error)
 
     def seconds_until_return(self, instance: Instance, nodes: Collection[NodeId]) -> float | None:
-        """Until these nodes have stayed long enough. None if they have, or if this node is one: it has not seen its return."""
+        """Time until `nodes` have stayed long enough. None if they have, or if this node is one and cannot time its own return."""
         arrived_at, now = self._planner.node_waits.absences().arrived_at, trio.current_time()
         stay_seconds = self._switches.get(instance.instance_id, _Switches()).stay_seconds
         seconds = max(arrived_at.get(each, now) for each in nodes) + stay_seconds - now
@@ -284,7 +285,7 @@ class DiskFailovers:
                 card,
                 chunk_tokens,
             )
-            # If the earlier seats bring no further node, their pool was too small before. It must now match the disk's.
+            # With the same nodes as on disk, a small KV pool caused the switch. So the pool must not shrink again.
             least_tokens = placement.pool_tokens if {*home.node_ids} <= {*placement.node_ids} else tokens + 1
             query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
             if same.pool_tokens >= least_tokens and (plan := await self._node.in_thread(partial(checked, query, same))):

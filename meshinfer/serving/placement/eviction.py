@@ -17,7 +17,7 @@ A pinned model is never evicted, but its KV cache pool shrinks on the same seats
 Extra instances of an embedder count as free memory, even if they are busy or pinned: the others take over their work.
 Automatic draft models go before any model does.
 
-`planning.capacity.fallbacks` says what is tried before and after evictions. Placing and previews walk the same steps (`_ladders`).
+`fallback_steps` says what is tried before and after evictions.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -33,12 +33,12 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
-from meshinfer.planning.capacity.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
 from meshinfer.planning.capacity.pool_sizes import with_pool
 from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.fallback_steps import Ladder, ladders_for
 from meshinfer.serving.placement.leasing import NEWS_SECONDS, refusal_error
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.reachability import while_within_reach
@@ -88,73 +88,6 @@ class PinnedInTheWay(NoRoom):
         )
 
 
-def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
-    """How many of `asks` to try before evicting: a smaller pool is better, as long as it holds one usual context."""
-    return max(1, sum(each.workload.pool_tokens >= usual_tokens for each in asks))
-
-
-def in_8_bits(asks: Sequence[Place]) -> list[Place]:
-    """Those of `asks` that leave the KV format open, each with the permission to use 8 bits."""
-    return _permitted(asks, permit_8_bits)
-
-
-def last_resorts(asks: Sequence[Place]) -> list[Place]:
-    """`asks` with the next last resort that applies to them. Empty if none is left."""
-    return next(filter(None, (_permitted(asks, permit) for permit in last_resort_permits())), [])
-
-
-def _permitted(asks: Sequence[Place], permit: Permit) -> list[Place]:
-    return [
-        replace(ask, constraints=wider)
-        for ask in asks
-        if ask.placement is None and (wider := permit(ask.constraints)) != ask.constraints
-    ]
-
-
-@dataclass(frozen=True, slots=True)
-class _Ladder:
-    """Requests that differ only in their memory, in the steps of `fallbacks.pool_steps`."""
-
-    asks: Sequence[Place]
-    sparing: int | None = None
-
-    @property
-    def in_free_memory(self) -> Sequence[Place]:
-        """Those to try before any eviction."""
-        return pool_steps(self.asks, self.sparing, evicts=False)[-1]
-
-    @property
-    def evicting_steps(self) -> list[Sequence[Place]]:
-        return pool_steps(self.asks, self.sparing, evicts=True)
-
-
-def _ladders(asks: Sequence[Place], sparing: int | None = None) -> list[_Ladder]:
-    """All that is tried for `asks`: they themselves, and then with one more last resort each time."""
-    return [_Ladder(asks, sparing), *_ladders(last_resorts(asks), sparing)] if asks else []
-
-
-async def preview_first(
-    asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
-) -> tuple[Place, Preview]:
-    """The one of `asks` that a user's load places, with its preview. Within a step, that which evicts the fewest models.
-
-    If none fits, the result is the refusal of the smallest pool that holds one usual context.
-    """
-    ladders = _ladders(asks, sparing_count(asks, asks[0].workload.context_tokens))
-    previews: dict[Place, Preview] = {}
-    for ladder in ladders:
-        for ask in ladder.in_free_memory:
-            preview = previews[ask] = await preview_of(ask)
-            if preview.plans and not preview.evicts:
-                return ask, preview
-        for step in ladder.evicting_steps:
-            previews |= {ask: await preview_of(ask) for ask in step if ask not in previews}
-            if possible := [(ask, previews[ask]) for ask in step if previews[ask].plans]:
-                return min(possible, key=lambda each: len(each[1].evicts))
-    refused = ladders[-1].in_free_memory[-1]
-    return refused, previews[refused]
-
-
 class Eviction:
     """Frees memory for this node's requests, and evicts instances whose first stage is here."""
 
@@ -183,7 +116,7 @@ class Eviction:
         Raises:
             NoRoom: none fits. MemoryInUse: one will when other models are idle.
         """
-        *earlier, last = _ladders(asks, sparing)
+        *earlier, last = ladders_for(asks, sparing)
         for ladder in earlier:
             try:
                 return await self._place_first(ladder, evicts)
@@ -194,7 +127,7 @@ class Eviction:
 
     async def could_fit(self, asks: Sequence[Place]) -> bool:
         """Whether the last of `asks` has a placement after all evictions, if need be with `last_resorts`."""
-        for ladder in _ladders(asks):
+        for ladder in ladders_for(asks):
             if await self._planner.fits(ladder.asks[-1], self._evictable(asks[-1].model_id)):
                 return True
         return False
@@ -204,7 +137,7 @@ class Eviction:
         can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
         return can_help and not await self._planner.fits(ask, self._evictable(ask.model_id))
 
-    async def _place_first(self, ladder: _Ladder, evicts: bool) -> Placed:
+    async def _place_first(self, ladder: Ladder, evicts: bool) -> Placed:
         if not evicts:
             return await self._first_that_fits(ladder.asks)
         model_id = ladder.asks[0].model_id
@@ -243,7 +176,7 @@ class Eviction:
         rivals = self._evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
 
-    async def _drops_drafts(self, ladder: _Ladder) -> bool:
+    async def _drops_drafts(self, ladder: Ladder) -> bool:
         """Free the automatic draft models of other instances if that saves an eviction or a refusal."""
         usual, smallest, fits = ladder.in_free_memory[-1], ladder.asks[-1], self._planner.fits
         drafting = [each for each in self._others(usual.model_id) if each.placement.auto_draft]
@@ -297,7 +230,7 @@ class Eviction:
         """The instances of other models that hold memory, with their epochs."""
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
-    async def _victims(self, ladder: _Ladder) -> tuple[Place, list[Instance]] | None:
+    async def _victims(self, ladder: Ladder) -> tuple[Place, list[Instance]] | None:
         """The first request that fits after evictions, and the idle instances to evict. None if evictions do not help.
 
         Raises:
@@ -335,7 +268,7 @@ class Eviction:
         if preview.plans or not victims:
             return preview
         try:
-            if found := await self._victims(_Ladder([ask])):
+            if found := await self._victims(Ladder([ask])):
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)

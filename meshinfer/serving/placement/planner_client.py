@@ -45,9 +45,10 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers
-from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
+from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.extra_placing import ExtraPlacing
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
+from meshinfer.serving.placement.fallback_steps import sparing_count
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
 from meshinfer.serving.placement.interruptions import Interruptions
 from meshinfer.serving.placement.leasing import NEWS_SECONDS
@@ -242,8 +243,9 @@ class PlannerClient:
         """Let a disk stand in for absent nodes, as for a request, unless the user has chosen how to place the model."""
         if ask.placement or ask.replaces or ask.is_fixed:
             return None
-        terms = ask.model_id, ask.workload.context_tokens, ask.out_of_reach
-        found = await self.disk_failovers.ask(*terms, images=ask.workload.images)
+        found = await self.disk_failovers.ask(
+            ask.model_id, ask.workload.context_tokens, ask.out_of_reach, images=ask.workload.images
+        )
         if not (found and found.placement and satisfies(found.placement, replace(ask, workload=found.workload))):
             return None
         return await self.see(await self.eviction.place_first([replace(found, least_pool_tokens=1)], True))

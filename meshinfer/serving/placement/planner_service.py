@@ -193,10 +193,12 @@ class PlannerService:
         silent = self._this_node.mesh.doubtful()
         previous = replaced[0].placement if replaced and ask.keeps_order else None
         try:
-            terms = ask, card, instance_id, None, silent, freed, previous
-            return bool((await self._candidates.best_first(*terms, undrafted=undrafted))[0])
+            plans, _ = await self._candidates.best_first(
+                ask, card, instance_id, old=None, silent=silent, freed=freed, previous=previous, undrafted=undrafted
+            )
         except NoRoom:  # only with nodes in back-off
             return False
+        return bool(plans)
 
     def idle_seconds(self, instance_id: InstanceId) -> float | None:
         """For how long this node's seats of an instance have been idle; None if they are busy."""

@@ -208,8 +208,9 @@ class PoolGrowth:
         poorer += [replace(with_usual_chunk(old), snapshots=count) for count in range(usual, -1, -1)]
         for variant in [old, *poorer] if is_needed else [old]:
             kept = replace(variant, channel=DIRECT)
-            terms = first.workload.pool_tokens, cards, card, node.settings.prefill_chunk_tokens
-            largest: Placement = await node.in_thread(partial(grown, kept, *terms))
+            largest: Placement = await node.in_thread(
+                partial(grown, kept, first.workload.pool_tokens, cards, card, node.settings.prefill_chunk_tokens)
+            )
             if largest.pool_tokens >= first.least_pool_tokens:
                 workload = replace(first.workload, context_tokens=largest.context_tokens)
                 smaller = (each for each in asks if each.workload.pool_tokens < largest.pool_tokens)

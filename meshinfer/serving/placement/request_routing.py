@@ -125,8 +125,9 @@ class RequestRouting:
 
     def _record(self, routed: RoutedRequest, cached_tokens: int) -> None:
         prompt_tokens = len(routed.request.prompt_ids)
-        sizes = prompt_tokens - cached_tokens, routed.emitted, cached_tokens
-        self._recent.add(routed.request.model_id, *sizes, trio.current_time())
+        self._recent.add(
+            routed.request.model_id, prompt_tokens - cached_tokens, routed.emitted, cached_tokens, trio.current_time()
+        )
         if (announced := self._recent.announced()) != self._node.own_card().request_sizes:
             self._node.announce(request_sizes=announced)
 

@@ -30,11 +30,11 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, longest_context
-from meshinfer.planning.failover.failovers import disk_repair, failover_without
+from meshinfer.planning.failover.failovers import failover_without, repair_from_disk
 from meshinfer.planning.failover.repair import broken_hops
 from meshinfer.planning.files.stored_layers import missing_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Failover, Plan
+from meshinfer.planning.plan import Failover
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model
@@ -84,8 +84,14 @@ class NodeWaits:
     def absences(self) -> Absences:
         """The absences now. A node that falls silent does not change the view, so this looks again."""
         mesh = self._this_node.mesh
-        view = mesh.topology(), self._this_node.instances(), mesh.doubtful() - mesh.out_of_reach(), mesh.hung_up()
-        self._absences.update(*view, trio.current_time(), time.strftime("%H:%M:%S", time.localtime()))
+        self._absences.update(
+            mesh.topology(),
+            self._this_node.instances(),
+            mesh.doubtful() - mesh.out_of_reach(),
+            mesh.hung_up(),
+            trio.current_time(),
+            time.strftime("%H:%M:%S", time.localtime()),
+        )
         for node in list(self._absences.absent):
             if self._this_node.is_removed(node) or (node == self._this_node.node_id and self._this_node.is_leaving):
                 del self._absences.absent[node]
@@ -227,8 +233,8 @@ class NodeWaits:
             if failover.shrinks_cache:
                 most_tokens = max(CONTEXT_STEP, await self._longest_context(card, ()))
                 tokens = max(1, failover.tokens)
-                on_disk = await node.in_thread(partial(disk_repair, placed, before, lost, tokens, chunk_tokens))
-                if isinstance(on_disk, Plan) or tokens > most_tokens:
+                on_disk = await node.in_thread(partial(repair_from_disk, placed, before, lost, tokens, chunk_tokens))
+                if on_disk.plan or tokens > most_tokens:
                     # The long conversation, whose prefill makes up the pause, does not use this repair.
                     failover = replace(failover, pause_seconds=0.0)
             outlook = self._outlooks[instance.instance_id] = _Outlook(key, failover, most_tokens)

@@ -25,7 +25,6 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
     key, placement, card = held.key, held.placement, held.card
     settings, own = this_node.settings, this_node.own_card()
     chunk_tokens = placement.chunk_tokens or settings.prefill_chunk_tokens
-    terms = placement.context_tokens, placement.concurrency, own.arithmetic, chunk_tokens
     working = partial(activation_bytes, lacks_fused_prefill=own.lacks_fused_prefill)
     return LoadSeat(
         model_path=str(path),
@@ -36,7 +35,15 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
         bind_host=settings.channel_host,
         prefill_chunk_tokens=settings.prefill_chunk_tokens,
         memory_limit_bytes=own.memory_usable_bytes,
-        prefill_bytes=working(with_kv_format(card, placement.kv_format), *terms) if card else 0,
+        prefill_bytes=working(
+            with_kv_format(card, placement.kv_format),
+            placement.context_tokens,
+            placement.concurrency,
+            own.arithmetic,
+            chunk_tokens,
+        )
+        if card
+        else 0,
         in_flight=_in_flight(this_node, held),
         draft_path=str(draft_path or ""),
         working_bytes=_working_bytes(this_node, held),

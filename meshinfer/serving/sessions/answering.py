@@ -387,8 +387,9 @@ class Answering:
         helpers = self._prefill.helper_ids if self._prefill else ()
         nodes, logprobs = instance.placement.node_ids if instance else (), (token.logprob, token.top_logprobs)
         is_from_disk = instance is not None and instance.placement.stands_in_for is not None
-        about = cached, nodes, token.drafts, helpers, is_from_disk
-        await self.events.send(Generated(token.index, token.token_id, *logprobs, *about))
+        await self.events.send(
+            Generated(token.index, token.token_id, *logprobs, cached, nodes, token.drafts, helpers, is_from_disk)
+        )
 
     def _remember_prefix(self, instance: Instance) -> None:
         if self.request.shares_caches:

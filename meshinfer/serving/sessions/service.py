@@ -230,8 +230,18 @@ class Sessions:
         try:
             limits = self._limits(scope, request.model_id, request.deadline_seconds)
             with self.idle_prefills.paused(request), limits as progressed:
-                parts = self._this_node, self._planner, self._channels, self._routing.warm
-                await kind(request, events, *parts, progressed, self._waits, self._routing, self._sharing).run()
+                await kind(
+                    request,
+                    events,
+                    self._this_node,
+                    self._planner,
+                    self._channels,
+                    self._routing.warm,
+                    progressed,
+                    self._waits,
+                    self._routing,
+                    self._sharing,
+                ).run()
         except MeshinferError as failure:
             error = failure
             if request.images and isinstance(failure, BadInput):

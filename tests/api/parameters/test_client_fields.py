@@ -91,7 +91,7 @@ def test_a_new_field_of_a_client_needs_a_decision(route: str, kind: Any):
 def test_ollamas_fields_are_known():
     assert ChatRequest.model_fields.keys() <= ChatBody.model_fields.keys()
     refused = GenerateRequest.model_fields.keys() - GenerateBody.model_fields.keys()
-    assert refused == {"template", "width", "height", "steps"}
+    assert refused == {"width", "height", "steps"}
     assert ollama.Options.model_fields.keys() <= {*Options.model_fields, *REFUSED_UNLESS, *UNUSED_PARAMETERS}
 
 

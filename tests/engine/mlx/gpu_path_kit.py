@@ -22,7 +22,7 @@ from meshinfer.engine.mlx.loading.loader import LoadedSeat
 from meshinfer.engine.mlx.loading.structure import Structure, arrays_in
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
@@ -165,13 +165,13 @@ class Instance:
             yield
         self.seat = before
 
-    def _stepper(self, seat: int) -> Stepper:
+    def _stepper(self, seat: int) -> MlxStage:
         model, own = sharp_model(self._name), self._load.placement.seats[seat]
         model.set_dtype(self._dtype)
         mx.eval(model.parameters())
         with self._at(seat):
             loaded = LoadedSeat(Stage(model, own.start, own.end), self._name, VOCABULARY, 0)
-            return Stepper(loaded, max_rows=1, max_tokens=1, context_tokens=1)
+            return MlxStage(loaded, max_rows=1, max_tokens=1, context_tokens=1)
 
     def _hear(self, frame: Frame) -> None:
         self.records.append(record := RUNNER_RECORDS.decode(frame.control, 1 << 20))

@@ -6,7 +6,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.loading.structure import Structure
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import CacheOperation, StepControl
 from tests import slow_except
@@ -44,7 +44,7 @@ def test_company_changes_no_answer_of_a_model_that_cannot_batch():
 
 
 @pytest.fixture(scope="module")
-def stepper() -> Stepper:
+def stepper() -> MlxStage:
     return steppers("llama", (2,))[1]
 
 
@@ -79,7 +79,7 @@ NEW = (CacheOperation("new", 1), CacheOperation("new", 2), CacheOperation("merge
         (*NEW, CacheOperation("cut", 1)),
     ],
 )
-def test_invalid_cache_operations_are_refused(stepper: Stepper, operations: tuple[CacheOperation, ...]):
+def test_invalid_cache_operations_are_refused(stepper: MlxStage, operations: tuple[CacheOperation, ...]):
     stepper.clear()
     with pytest.raises(ProtocolError):
         stepper.caches.apply(operations, {})
@@ -118,13 +118,13 @@ IDS, CARRIED = tensor("int32", 2, 2), tensor("float32", 2, 2, 32)
         (StepControl(NEW), (IDS, CARRIED)),
     ],
 )
-def test_invalid_tensors_are_refused(stepper: Stepper, control: StepControl, tensors: tuple[Tensor, ...]):
+def test_invalid_tensors_are_refused(stepper: MlxStage, control: StepControl, tensors: tuple[Tensor, ...]):
     stepper.clear()
     with pytest.raises(ProtocolError):
         stepper.run(control, *stepper.accept(control, tensors))
 
 
-def test_valid_steps_run(stepper: Stepper):
+def test_valid_steps_run(stepper: MlxStage):
     stepper.clear()
     assert stepper.run(TWO_ROWS, *stepper.accept(TWO_ROWS, (IDS, CARRIED))) is None
     half = Tensor(TensorSpec("bfloat16", (2, 1, 32)), memoryview(bytes(128)))

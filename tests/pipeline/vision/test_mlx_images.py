@@ -13,7 +13,7 @@ import pytest
 from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.drafting.mtp_layers import open_head
 from meshinfer.engine.mlx.loading.loader import open_model
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.images import Image
 from meshinfer.wire.records import (
@@ -56,7 +56,7 @@ def model(reference: Reference, monkeypatch: pytest.MonkeyPatch) -> Reference:
     for kit in (resume_kit, gpu_path_kit):
         monkeypatch.setattr(kit, "sharp_model", lambda _name: open_model(reference.directory)[0])
         monkeypatch.setattr(kit, "VOCABULARY", VOCABULARY)
-    monkeypatch.setattr(Stepper, "vision", reference.encoder)
+    monkeypatch.setattr(MlxStage, "vision", reference.encoder)
     return reference
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from meshinfer.base.units import GIB
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, seat_memory
-from meshinfer.planning.failover.failovers import disk_repair
+from meshinfer.planning.failover.disk_repair import FITS_MEMORY, DiskOutcome
+from meshinfer.planning.failover.failovers import repair_from_disk
 from meshinfer.planning.failover.losses import PlacedModel
 from meshinfer.planning.failover.replicas import can_repair, spare_layers
 from meshinfer.planning.model_card import ModelCard, with_kv_format
@@ -38,15 +39,15 @@ def household(name: str) -> tuple[list[NodeCard], ModelCard, Placement]:
     return nodes, card, plan(Topology.of(nodes, ()), card, AGENT, Constraints()).plans[0].placement
 
 
-def without_n1(nodes: list[NodeCard], card: ModelCard, split: Placement, tokens: int) -> Plan | str:
-    return disk_repair(PlacedModel(card, split), Topology.of(nodes, ()), [nodes[1].node_id], tokens, 512)
+def without_n1(nodes: list[NodeCard], card: ModelCard, split: Placement, tokens: int) -> DiskOutcome:
+    return repair_from_disk(PlacedModel(card, split), Topology.of(nodes, ()), [nodes[1].node_id], tokens, 512)
 
 
 @pytest.mark.parametrize("name", [QWEN, GPT_OSS, "DeepSeek-V4-Flash"])
 def test_100_000_tokens_go_on_with_usable_blocks_in_the_offered_memory(name: str) -> None:
     nodes, card, split = household(name)
-    found = without_n1(nodes, card, split, 100_000)
-    assert isinstance(found, Plan), found
+    found = without_n1(nodes, card, split, 100_000).plan
+    assert found
     new, (memory,) = found.placement, found.memory
     assert (new.engines, new.kv_format, new.stands_in_for) == (split.engines, split.kv_format, split)
     assert (new.pool_tokens >= 100_000, new.allows_disk_experts, new.shuns_drafts) == (True, False, True)
@@ -57,8 +58,8 @@ def test_100_000_tokens_go_on_with_usable_blocks_in_the_offered_memory(name: str
 def test_a_conversation_whose_kv_cache_does_not_fit_waits() -> None:
     nodes, card, split = household(QWEN)
     nodes[0] = replace(nodes[0], memory_usable_bytes=5 * GIB)
-    assert isinstance(without_n1(nodes, card, split, 10_000), Plan)
-    assert without_n1(nodes, card, split, 200_000) == "its other weights and its KV cache do not fit"
+    assert without_n1(nodes, card, split, 10_000).plan
+    assert without_n1(nodes, card, split, 200_000).why_not == "its other weights and its KV cache do not fit"
 
 
 def test_8_bits_in_memory_go_first_unless_the_conversation_takes_minutes_to_compute() -> None:
@@ -69,15 +70,15 @@ def test_8_bits_in_memory_go_first_unless_the_conversation_takes_minutes_to_comp
         need_bytes = NodeCapacity(needs, nodes[0].runner_overhead_bytes, 0).need(0, card.layer_count)
         return [replace(nodes[0], memory_usable_bytes=need_bytes), nodes[1]]
 
-    assert without_n1(with_room_for_8_bits(30_000), card, split, 30_000) == ""
-    assert isinstance(without_n1(with_room_for_8_bits(200_000), card, split, 200_000), Plan)
+    assert without_n1(with_room_for_8_bits(30_000), card, split, 30_000) is FITS_MEMORY
+    assert without_n1(with_room_for_8_bits(200_000), card, split, 200_000).plan
 
 
 def test_a_user_who_allows_the_disk_accepts_any_speed() -> None:
     nodes, card, split = household(QWEN)
     nodes[0] = replace(nodes[0], disk_read_bytes_per_second=1e8)
-    assert str(without_n1(nodes, card, split, 1000)).startswith("it would decode only 0.")
-    assert isinstance(without_n1(nodes, card, replace(split, allows_disk_experts=True), 1000), Plan)
+    assert without_n1(nodes, card, split, 1000).why_not.startswith("it would decode only 0.")
+    assert without_n1(nodes, card, replace(split, allows_disk_experts=True), 1000).plan
 
 
 @pytest.mark.parametrize(
@@ -102,7 +103,7 @@ def test_only_an_origin_that_could_go_on_copies_layers(changes: dict[str, Any], 
     nodes[0] = replace(nodes[0], models=(), parts=(part,), disk_total_bytes=500 * GIB, **changes)
     assert spare_layers(split, own.node_id, card, nodes, (), 512) == ((other.start, other.end),) * copies
     assert can_repair(split, other, card, nodes, (), 512) == copies
-    assert without_n1(nodes, card, split, 1000) != ""
+    assert without_n1(nodes, card, split, 1000) is not FITS_MEMORY
 
 
 def test_the_flag_uses_the_memory_of_all_nodes() -> None:

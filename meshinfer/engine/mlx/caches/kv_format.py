@@ -72,10 +72,13 @@ def stored_in_format(update_and_fetch: Callable[..., KeysAndValues]) -> Callable
         if (conversion := _conversion.get()) is None:
             return update_and_fetch(self, keys, values)
         conversion.dtypes = keys.dtype, values.dtype
-        terms = conversion.kv_format, conversion.has_kernels
         before = _conversion.set(None)
         try:
-            stored = update_and_fetch(self, _encode(keys, *terms), _encode(values, *terms))
+            stored = update_and_fetch(
+                self,
+                _encode(keys, conversion.kv_format, conversion.has_kernels),
+                _encode(values, conversion.kv_format, conversion.has_kernels),
+            )
         finally:
             _conversion.reset(before)
         return conversion.decoded(*stored)

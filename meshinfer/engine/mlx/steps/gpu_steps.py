@@ -53,7 +53,7 @@ class GpuSteps:
         cache: Cache,
         images: StepImages | None,
     ) -> Any:
-        """Submit a step. Returns its results as `Stepper.run` does; if there are none, only when the step has finished."""
+        """Submit a step. Returns its results as `MlxStage.run` does; if there are none, only when the step has finished."""
         stage = self._stage
         may_be_followed = control.samples and stage.is_first and stage.is_last and not self._is_rank
         if may_be_followed:  # those that no layer reads would stay lazy; otherwise this computes nothing

@@ -17,13 +17,13 @@ from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
 from meshinfer.wire.frames import Tensor
 
 if TYPE_CHECKING:
-    from meshinfer.engine.mlx.stepping import Stepper
+    from meshinfer.engine.mlx.stepping import MlxStage
 
 
 class MlxLayerPrefill:
     """A sequence on the `layers` of `stepper`."""
 
-    def __init__(self, stepper: Stepper, layers: range) -> None:
+    def __init__(self, stepper: MlxStage, layers: range) -> None:
         self._stepper, self._part = stepper, stepper.stage.part(layers.start, layers.stop)
         self._entry = as_entry(self._part.make_cache())
 

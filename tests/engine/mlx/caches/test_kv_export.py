@@ -16,7 +16,7 @@ from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.engine.mlx.steps.captured_steps import _CapturedStep
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import Sampling
@@ -38,24 +38,24 @@ RECORDS = [
 ]
 
 
-def stepper_of(seat: LoadedSeat) -> Stepper:
-    return Stepper(seat, max_rows=1, max_tokens=256, context_tokens=512)
+def stepper_of(seat: LoadedSeat) -> MlxStage:
+    return MlxStage(seat, max_rows=1, max_tokens=256, context_tokens=512)
 
 
-def compute(stepper: Stepper, cache, tokens: list[int]):
+def compute(stepper: MlxStage, cache, tokens: list[int]):
     logits = stepper.stage(mx.array([tokens]), (), cache.full())
     mx.eval(logits, stepper.stage.state_arrays(cache.full()))
     cache.length += len(tokens)
     return logits
 
 
-def chain_of(stepper: Stepper, cache) -> list[KvBlock]:
+def chain_of(stepper: MlxStage, cache) -> list[KvBlock]:
     names = BlockNames([0] * cache.length).chain(cache.length, with_state=stepper.needs_snapshots)
     exported = [stepper.export_block(cache, cache.length, name.end, with_state=name.with_state) for name in names]
     return [KvBlock(KIND, name, 0, payloads or ()) for name, payloads in zip(names, exported, strict=True)]
 
 
-def assert_imports_continue_alike(stepper: Stepper, lengths=(2, 1, 1, 1, 1, 1, 1, 1, 125, 1, 3, 1)) -> None:
+def assert_imports_continue_alike(stepper: MlxStage, lengths=(2, 1, 1, 1, 1, 1, 1, 1, 125, 1, 3, 1)) -> None:
     """After each step of these lengths, an import gives the logits of the original."""
     cache, tokens = stepper.new_cache(), itertools.cycle(PROMPT)
     compute(stepper, cache, [next(tokens) for _ in range(lengths[0])])
@@ -64,7 +64,7 @@ def assert_imports_continue_alike(stepper: Stepper, lengths=(2, 1, 1, 1, 1, 1, 1
         np.testing.assert_allclose(compute(stepper, imported, step), compute(stepper, cache, step), atol=2e-4)
 
 
-def whole(name: str, kv_format: KvFormat = "f32", dtype: mx.Dtype = mx.float32) -> Stepper:
+def whole(name: str, kv_format: KvFormat = "f32", dtype: mx.Dtype = mx.float32) -> MlxStage:
     model = make_model(name)
     model.set_dtype(dtype)
     stepper = stepper_of(LoadedSeat(Stage(model, 0, len(model.layers)), name, VOCABULARY, 0))

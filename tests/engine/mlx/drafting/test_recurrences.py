@@ -11,7 +11,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.wire.steps import CacheOperation, StepControl
 from tests.engine.mlx.every_model import SKIPPED, model_types, write_weights
 from tests.engine.mlx.rank_threads import Meeting, load_rank, on_all_ranks
@@ -21,7 +21,7 @@ STEPS = ((2, 1), (0, 0), (0, 3), (3, 0), (1, 3), (0, 0), (0, 0), (0, 0), (0, 2),
 """The accepted and the rejected draft tokens of each step. Windows of 6 tokens wrap in the first one."""
 
 
-def logits_of(stepper: Stepper, *, speculates: bool) -> mx.array | None:
+def logits_of(stepper: MlxStage, *, speculates: bool) -> mx.array | None:
     """The logits of a fixed text after a prompt of four tokens. None on further ranks."""
     stepper.clear()
     operations = (CacheOperation("new", 1), CacheOperation("merge", 2, (1,)))
@@ -40,7 +40,7 @@ def logits_of(stepper: Stepper, *, speculates: bool) -> mx.array | None:
     return mx.concatenate(logits) if logits else None
 
 
-def is_exact(stepper: Stepper) -> bool:
+def is_exact(stepper: MlxStage) -> bool:
     found, expected = logits_of(stepper, speculates=True), logits_of(stepper, speculates=False)
     return found is None or expected is None or bool(mx.allclose(found, expected, atol=1e-3, rtol=1e-3))
 

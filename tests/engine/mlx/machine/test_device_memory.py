@@ -125,10 +125,10 @@ def test_a_failed_allocation_is_no_damaged_model(
 FAILING_RUNNER = """
 from meshinfer import runner
 runner.prepare_process(only_models=True)
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 def fail(*_):
     raise RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory")
-Stepper.warm_up = fail
+MlxStage.warm_up = fail
 runner.main()
 """
 

@@ -18,7 +18,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.platform import prepare_process
-from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.batching import Forward
@@ -61,7 +61,7 @@ def test_the_counted_memory_is_close_to_the_peak(
     mx.reset_peak_memory()
     seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True, kv_format=kv_format)
     limit = sessions * PREFILL_CHUNK_TOKENS
-    stepper = Stepper(seat, max_rows=sessions, max_tokens=limit, context_tokens=context)
+    stepper = MlxStage(seat, max_rows=sessions, max_tokens=limit, context_tokens=context)
 
     def forward(step: Forward) -> list[int]:
         control = StepControl(batcher.take_operations(), step.cache, step.rows, step.samples)
@@ -91,7 +91,7 @@ def test_unequal_sessions_and_the_prefix_cache_stay_within_the_counted_memory(tm
     placement = Placement(card.model_id, "digest", 4, "pipeline", DIRECT, 512, 4, (Seat(NodeId("node"), 0, 4),))
     load = LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", 128, 0)
     seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True)
-    stepper = Stepper(seat, max_rows=4, max_tokens=max_step_tokens(load), context_tokens=512)
+    stepper = MlxStage(seat, max_rows=4, max_tokens=max_step_tokens(load), context_tokens=512)
     lengths = ((1500, 200), (10, 220), (50, 220), (2000, 8))
     origin = Origin([wanted(n, [n] * prompt, answer, GREEDY) for n, (prompt, answer) in enumerate(lengths, 1)])
     last = LastStage(origin.hear, stepper.vocab_size, 4)
@@ -162,7 +162,7 @@ def test_states_windows_and_snapshots_stay_within_the_counted_memory(tmp_path: P
     seat = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True)
     seat.stage.kv_format = placement.kv_format
     limits = {"max_rows": 4, "max_tokens": max_step_tokens(load), "context_tokens": 512}
-    stepper = Stepper(seat, **limits)
+    stepper = MlxStage(seat, **limits)
     stepper.set_limits(**limits, snapshots=placement.snapshots)
     lengths = (*[(470, 30)] * 4, (1300, 20), (40, 30), (200, 30), (1900, 8))
     origin = Origin([wanted(n, [n] * prompt, answer, GREEDY) for n, (prompt, answer) in enumerate(lengths, 1)])

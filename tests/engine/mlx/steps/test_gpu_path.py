@@ -18,7 +18,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.loading.structure import Structure, arrays_in
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.engine.mlx.steps.graph import LazyGraph
 from meshinfer.pipeline.caching.prefix_cache import SessionTable
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
@@ -296,7 +296,7 @@ def test_row_whose_logits_are_not_numbers_fails_alone():
 def logits_of_steps(seat: LoadedSeat, *, gpu: bool) -> mx.array:
     """Of a prompt and six decode steps. On the GPU path each is submitted ahead, every second one with a wrong token."""
     with path(gpu=gpu):
-        stepper = Stepper(seat, max_rows=1, max_tokens=16, context_tokens=64)
+        stepper = MlxStage(seat, max_rows=1, max_tokens=16, context_tokens=64)
     operations = (CacheOperation("new", 1), CacheOperation("merge", 2, (1,)))
     stepper.run(StepControl(operations, 2, ((1, 0, 5),)), mx.array([[1, 2, 3, 4, 5]]))
     stepper.run(StepControl((), 2, ((1, 5, 3),)), mx.array([[6, 7, 8]]))

@@ -15,7 +15,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
-from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
 from meshinfer.engine.mlx.steps import captured_steps, next_step
 from meshinfer.wire.images import run_parts
 from meshinfer.wire.records import Sampling
@@ -50,16 +50,16 @@ def three_prompts(model: Reference) -> list[Prompt]:
     return [two_images(model), model.prompt("Only text, and more."), model.prompt("A", TALL, "What?")]
 
 
-def stepper_of(seat: LoadedSeat) -> Stepper:
-    return Stepper(seat, max_rows=4, max_tokens=256, context_tokens=512)
+def stepper_of(seat: LoadedSeat) -> MlxStage:
+    return MlxStage(seat, max_rows=4, max_tokens=256, context_tokens=512)
 
 
-def stages_of(model: Reference, cuts: Sequence[int] = (), **options: Any) -> list[Stepper]:
+def stages_of(model: Reference, cuts: Sequence[int] = (), **options: Any) -> list[MlxStage]:
     edges = itertools.pairwise([0, *cuts, None])
     return [stepper_of(load_seat(model.directory, *edge, computes_float32=True, **options)) for edge in edges]
 
 
-def run(stages: Sequence[Stepper], control: StepControl, rows: Sequence[Sequence[int]]) -> Any:
+def run(stages: Sequence[MlxStage], control: StepControl, rows: Sequence[Sequence[int]]) -> Any:
     outputs: Any = ()
     for stage in stages:
         outputs = stage.run(control, *stage.accept(control, as_tensors([mx.array(rows, mx.int32), *outputs])))
@@ -73,7 +73,7 @@ def start(number: int, prompt: Prompt) -> SessionStart:
     return SessionStart(number, session_id, "origin", len(prompt.ids), 0, 99, (), Sampling(0), images=prompt.images)
 
 
-def prefill(stages: Sequence[Stepper], number: int, prompt: Prompt, chunk: int) -> None:
+def prefill(stages: Sequence[MlxStage], number: int, prompt: Prompt, chunk: int) -> None:
     """Into the cache `number`, up to the last token. Chunks cut all runs but bidirectional ones."""
     if stages[0].leads:
         stages[0].image_features.update(prompt.features)
@@ -87,7 +87,7 @@ def prefill(stages: Sequence[Stepper], number: int, prompt: Prompt, chunk: int) 
         control, position = StepControl(cache=number), end
 
 
-def logits_of(stages: Sequence[Stepper], prompts: Sequence[Prompt], chunk: int = 7) -> Any:
+def logits_of(stages: Sequence[MlxStage], prompts: Sequence[Prompt], chunk: int = 7) -> Any:
     """[prompts, 1 + len(FURTHER), vocabulary]. The prompts decode in one padded batch."""
     joins: list[CacheOperation] = []
     for number, prompt in enumerate(prompts, 1):

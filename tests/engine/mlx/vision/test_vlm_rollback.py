@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from meshinfer.engine.mlx.loading.loader import load_seat
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.wire.steps import CacheOperation, StepControl
 from tests import slow_except
 from tests.engine.mlx.caches.test_kv_export import chain_of, compute, stepper_of
@@ -23,7 +23,7 @@ pytest.importorskip("mlx_vlm")
 TEXT = random.Random(0).choices(range(2, 90), k=300)
 
 
-def started(directory: Path, name: str, *, gpu: bool = False) -> Stepper:
+def started(directory: Path, name: str, *, gpu: bool = False) -> MlxStage:
     # With few heads, an indexer often scores 0, and such ties fall by the length of the step.
     write_model(directory, name, **{"indexer_n_heads" if "qwen" in name else "index_n_heads": 32})
     with path(gpu=gpu):
@@ -32,7 +32,7 @@ def started(directory: Path, name: str, *, gpu: bool = False) -> Stepper:
     return stepper
 
 
-def verify(stepper: Stepper, start: int, end: int, rejected: int) -> Any:
+def verify(stepper: MlxStage, start: int, end: int, rejected: int) -> Any:
     """The logits of `TEXT[start:end]`, from a step with that many further tokens."""
     tokens = [*TEXT[start:end], *[91] * rejected]
     logits = np.array(stepper.run(StepControl((), 2, ((1, start, len(tokens)),), samples=True), mx.array([tokens])))

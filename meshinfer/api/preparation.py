@@ -1,0 +1,353 @@
+"""Turns a `GenerationInput` into the sessions that complete it.
+
+`Preparation.of` looks up the model and applies the defaults. The steps follow in the order of its methods: `tokenise`,
+`check`, `explain_cache_miss`, `sessions`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from meshinfer.api.backend import Backend
+from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.embeddings.tasks import require_language_model
+from meshinfer.api.errors import BadParameter, ContextExceeded, setting_remedy
+from meshinfer.api.images.parts import sources_in
+from meshinfer.api.parameters.model_defaults import configured_text, with_defaults
+from meshinfer.api.parameters.sampling_options import with_penalty_factor
+from meshinfer.api.parameters.thinking_budget import ThinkingBudget, budget_of
+from meshinfer.api.prompting.billing_line import without_billing_lines
+from meshinfer.api.prompting.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
+from meshinfer.api.prompting.conversation_dates import ConversationDates
+from meshinfer.api.prompting.next_turn import NextTurn, has_next_turn
+from meshinfer.api.prompting.prompts import LaidOutImages, Prompt, tokenised_prompts
+from meshinfer.api.prompting.truncation import can_drop_turns, prompt_budget
+from meshinfer.base.errors import ErrorFacts
+from meshinfer.base.ids import SessionId, digest_hex
+from meshinfer.base.units import format_list
+from meshinfer.config import Settings
+from meshinfer.planning.capacity.pool_sizes import context_limit
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.workload import Workload
+from meshinfer.text.interface import TEMPLATE_TIME, TextSide
+from meshinfer.text.library import TextLibrary
+from meshinfer.text.tokens.encoding import PromptTooLong
+from meshinfer.wire.model_records import ModelSettings
+from meshinfer.wire.records import Sampling
+from meshinfer.wire.requests import GenerateRequest
+
+log = logging.getLogger(__name__)
+
+MOST_COUNTED_TOKENS = 500_000
+"""If only the token count is requested, much longer prompts are estimated. An exact count holds the GIL
+while it copies the tokens, for 80 ms with 8 MB of text."""
+_SESSIONS_PER_TURN = 128
+"""Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
+
+
+@dataclass(frozen=True, slots=True)
+class RequestContext:
+    """What a request has besides its input."""
+
+    client_key_id: str = ""
+    """The authenticated caller, and so the salt of the prefix cache. Empty: the owner."""
+    client: str = ""
+    """See `GenerateRequest.client`."""
+    stores_cache: bool = True
+    """See `GenerateRequest.stores_cache`."""
+    own_settings: ModelSettings = field(default_factory=ModelSettings)
+    """The settings of the own model that the request names."""
+    given: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """The parameters that the request sets itself (`model_defaults`)."""
+    # All requests of an agent share these.
+    dates: ConversationDates = field(default_factory=ConversationDates)
+    recent_prompts: RecentPrompts = field(default_factory=RecentPrompts)
+    told: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The notes on templates that were sent, each with its model."""
+
+
+@dataclass(frozen=True, slots=True)
+class TokenisedInput:
+    """A request's prompts."""
+
+    request: GenerationInput
+    """With the tools that the prompts show."""
+    dated: GenerationInput
+    """With the client's tools, and the date for the template."""
+    prompts: tuple[Prompt, ...]
+    token_count: int
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedSessions:
+    """The sessions of a `GenerationInput`, ready to start."""
+
+    model: TextSide
+    requests: tuple[GenerateRequest, ...]
+    """One per completion."""
+    echoes: tuple[str, ...]
+    """The text with which each completion begins."""
+    stops: tuple[str, ...]
+    thinking_budget: ThinkingBudget | None = None
+    next_turn: NextTurn | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Preparation:
+    """A request with its model and its defaults."""
+
+    backend: Backend
+    settings: Settings
+    context: RequestContext
+    request: GenerationInput
+    sent_messages: tuple[Mapping[str, Any], ...]
+    """As the client has sent them, so without an own model's system prompt and examples."""
+    example_count: int
+    images: LaidOutImages
+    card: ModelCard
+    model: TextSide
+    seed: int
+    usable_tokens: int
+
+    @classmethod
+    async def of(
+        cls,
+        request: GenerationInput,
+        images: LaidOutImages,
+        context: RequestContext,
+        *,
+        backend: Backend,
+        library: TextLibrary,
+        settings: Settings,
+        random_bits: Callable[[int], int],
+    ) -> Preparation:
+        """Load the model's card and tokenizer."""
+        card = await backend.model_card(request.model_id)
+        if not request.unload:  # `ollama stop` sends such a request, also for an embedder
+            require_language_model(card)
+        directory = await backend.text_directory(request.model_id)
+        model, own = await configured_text(library, directory, context.own_settings, request.template)
+        completed = with_defaults(request, own, context.given, model.usual_sampling)
+        return cls(
+            backend,
+            settings,
+            context,
+            completed,
+            sent_messages=tuple(without_billing_lines(request.messages)),
+            example_count=sum(role != "system" for role, _ in own.messages),
+            images=images,
+            card=card,
+            model=model,
+            seed=random_bits(63) if completed.seed is None else completed.seed,
+            usable_tokens=await backend.usable_context(request.model_id),
+        )
+
+    def template_warnings(self) -> list[str]:
+        """Where the model's TEMPLATE does not do what this request expects. Each is returned once for a model."""
+        request, told = self.request, self.context.told
+        if not request.messages or request.is_raw or request.only_counted:
+            return []
+        applies = {
+            "chat": True,
+            "tools": request.tools,
+            "system": any(each["role"] == "system" for each in request.messages),
+            "think": "enable_thinking" in request.template_arguments,
+        }
+        notes = (note for occasion, note in self.model.template_notes.items() if applies.get(occasion))
+        new = [note for note in notes if (request.model_id, note) not in told]
+        for note in new:
+            told.add((request.model_id, note))
+            log.info("%s: %s", request.model_id, note)
+        return new
+
+    async def tokenise(self) -> TokenisedInput:
+        """Raises ContextExceeded if a prompt is far too long."""
+        # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
+        try:
+            return await trio.to_thread.run_sync(self._tokenise, abandon_on_cancel=True)
+        except PromptTooLong as error:
+            if not self.request.only_counted:
+                raise self._too_long(error.tokens, is_estimate=True) from None
+            return TokenisedInput(self.request, self.request, (Prompt((0,)),), error.tokens)
+
+    def _tokenise(self) -> TokenisedInput:
+        request, dated, key_id = self.request, self._dated(), self.context.client_key_id
+        # Tools that the client has withdrawn stay in the prompt, for a cache hit, if they leave room for the response.
+        if tools := self.context.recent_prompts.withdrawn_tools(replace(request, messages=self.sent_messages), key_id):
+            room = prompt_budget(self.usable_tokens, self.usable_tokens, request.max_new_tokens)
+            with suppress(PromptTooLong):
+                (prompt,) = self._prompts(replace(dated, tools=tools))
+                if not prompt.dropped_messages and len(prompt.token_ids) <= room:
+                    return TokenisedInput(replace(request, tools=tools), dated, (prompt,), len(prompt.token_ids))
+        prompts = self._prompts(dated)
+        return TokenisedInput(request, dated, prompts, sum(len(prompt.token_ids) for prompt in prompts))
+
+    def _dated(self) -> GenerationInput:
+        request, context = self.request, self.context
+        if not (self.model.prints_date and request.messages):
+            return request
+        stores = context.stores_cache and not request.only_counted
+        start = context.dates.start_of(self.sent_messages, context.client_key_id, stores=stores)
+        return replace(request, template_arguments={TEMPLATE_TIME: start.isoformat(), **request.template_arguments})
+
+    def _prompts(self, turn: GenerationInput) -> tuple[Prompt, ...]:
+        """The prompts of this turn or of the next, within this request's limits."""
+        request, usable = self.request, self.usable_tokens
+        # Without `num_ctx`, the context follows the conversation.
+        window = _reserved_tokens(request, self.settings) if request.context_tokens else usable
+        budget = prompt_budget(usable, window, request.max_new_tokens) if request.truncates else None
+        most_tokens = MOST_COUNTED_TOKENS if request.only_counted else usable - 1
+        salt = self.context.client_key_id if self.context.stores_cache else None
+        vocab_size = self.card.vocab_size
+        return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, budget, self.images, salt)
+
+    def check(self, prompts: Sequence[Prompt]) -> None:
+        """Raises BadParameter if the request exceeds the model's context or vocabulary."""
+        request, card, usable = self.request, self.card, self.usable_tokens
+        longest = max(len(prompt.token_ids) for prompt in prompts)
+        if longest >= usable and not request.only_counted:
+            raise self._too_long(longest)
+        if _has_exact_length(request) and (total := longest + (request.max_new_tokens or 0)) > usable:
+            raise ContextExceeded(
+                "output_tokens",
+                f"prompt and completion take {total} tokens, and the context of {request.model_id} is {usable}",
+                expected=f"at most {usable} tokens in total",
+                do=f"request fewer tokens{_more_context(card, total - 1)}",
+            )
+        for token_id, _ in request.sampling.get("logit_bias", ()):
+            if token_id >= card.vocab_size:
+                raise BadParameter(
+                    "logit_bias", f"'logit_bias' names token {token_id}", expected=f"ids below {card.vocab_size}"
+                )
+
+    def _too_long(self, tokens: int, *, is_estimate: bool = False) -> ContextExceeded:
+        request, card, usable = self.request, self.card, self.usable_tokens
+        reports = (each for each in self.backend.interruptions() if each.model_id == request.model_id)
+        names = [node.name for each in reports for node in each.nodes if node.state != "back"]
+        away = format_list(names or (each.name for each in self.backend.members() if card.model_id in each.model_ids))
+        what = f"the prompt has {'about ' * is_estimate}{tokens} tokens, and the context of {card.model_id} is {usable}"
+        remedy = _more_context(card, tokens)
+        facts: ErrorFacts = {"reason": "context_memory" if remedy else ""}
+        if away and remedy:
+            what, remedy = f"{what} without {away}", f", or bring {away} back"
+            facts = {"reason": "node_away", "node": away}
+        do = f"shorten it{' or send fewer images' if card.vision and any(sources_in(request.messages)) else ''}{remedy}"
+        if request.may_truncate and not request.truncates and can_drop_turns(request.messages):
+            do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
+        return ContextExceeded(prompt_param(request), what, do=do, prompt_tokens=(tokens, usable - 1), **facts)
+
+    async def explain_cache_miss(self, tokenised: TokenisedInput) -> list[str]:
+        """A warning if the prompt narrowly misses the prefix cache of a recent one."""
+        request, context = replace(tokenised.request, messages=self.sent_messages), self.context
+        first, *others = tokenised.prompts
+        # The prompts of a batch and of fill-in-the-middle are no turns of a conversation.
+        is_turn = not (others or request.suffix or request.exact_prompt) and request.max_new_tokens != 0
+        if not is_turn or len(first.token_ids) < LEAST_LOST_TOKENS:
+            return []
+        explain = partial(context.recent_prompts.explain, stores=context.stores_cache)
+        explanation = await trio.to_thread.run_sync(
+            explain, request, first.token_ids, first.dropped_messages, context.client_key_id, abandon_on_cancel=True
+        )
+        if explanation:
+            log.info("%s: %s", request.model_id, explanation)
+        return [explanation] if explanation else []
+
+    async def sessions(self, tokenised: TokenisedInput, session_ids: Sequence[SessionId]) -> PreparedSessions:
+        """One session for each completion."""
+        request, model = tokenised.request, self.model
+        sampling = with_penalty_factor(model.sampling_with(request.sampling))
+        if request.dry_breakers:
+            breakers = partial(model.breaker_bits, request.dry_breakers)
+            sampling["dry_breakers"] = await trio.to_thread.run_sync(breakers, abandon_on_cancel=True)
+        prompts = [tokenised.prompts[index // request.choices] for index in range(request.answers)]
+        stop_token_ids, sessions = self._stop_token_ids(prompts[0]), list[GenerateRequest]()
+        for index, prompt in enumerate(prompts):
+            # With a given seed, a prompt in a list gets the same completion as it would alone.
+            seed = seed_for(self.seed, index if request.seed is None else index % request.choices)
+            sessions.append(self._session(session_ids[index], prompt, Sampling(seed=seed, **sampling), stop_token_ids))
+            if len(sessions) % _SESSIONS_PER_TURN == 0:
+                await trio.lowlevel.checkpoint()
+        budget = next_turn = None
+        if request.thinking_budget is not None:
+            budget = await trio.to_thread.run_sync(budget_of, request, model, abandon_on_cancel=True)
+        if has_next_turn(request) and request.tools is tokenised.dated.tools:  # withdrawn tools mean a summary
+            next_turn = NextTurn(tokenised.dated, model, self._prompts, self.card.needs_snapshots)
+        echoes = tuple(prompt.echo for prompt in prompts)
+        return PreparedSessions(model, tuple(sessions), echoes, request.stops, budget, next_turn)
+
+    def _stop_token_ids(self, prompt: Prompt) -> tuple[int, ...]:
+        request, model = self.request, self.model
+        if request.exact_prompt and request.exact_prompt.ignores_eos:
+            return ()
+        token_ids = model.infill_stop_ids if request.suffix else model.stop_token_ids
+        # A grammar forbids all other special tokens, so the model could not end its turn with one.
+        return model.with_special_stops(token_ids, request.stops) if prompt.grammar else token_ids
+
+    def _session(
+        self, session_id: SessionId, prompt: Prompt, sampling: Sampling, stop_token_ids: tuple[int, ...]
+    ) -> GenerateRequest:
+        request, available = self.request, self.usable_tokens - len(prompt.token_ids)
+        max_new_tokens = min(request.max_new_tokens or available, available)
+        files = {image.digest: image for image, _ in self.images}
+        return GenerateRequest(
+            session_id=session_id,
+            model_id=request.model_id,
+            prompt_ids=prompt.token_ids,
+            max_new_tokens=max_new_tokens,
+            stop_token_ids=stop_token_ids,
+            sampling=sampling,
+            grammar=prompt.grammar,
+            workload=workload_of(request, self.card, self.settings),
+            is_open_ended=max_new_tokens == available and not _has_exact_length(request),
+            deadline_seconds=self.settings.request_deadline_seconds,
+            shares_caches=request.exact_prompt is None or request.exact_prompt.uses_mesh,
+            guesses=request.exact_prompt is None or request.exact_prompt.guesses,
+            client=self.context.client,
+            cache_salt=self.context.client_key_id,
+            outline=prompt.outline,
+            stores_cache=self.context.stores_cache,
+            images=prompt.images,
+            image_files=tuple({each.digest: files[each.digest] for each in prompt.images}.values()),
+        )
+
+
+def workload_of(request: GenerationInput, card: ModelCard, settings: Settings) -> Workload:
+    """What an instance reserves at first for this request."""
+    context_tokens = min(_reserved_tokens(request, settings), context_limit(card))
+    return Workload(context_tokens=context_tokens, concurrency=settings.concurrency)
+
+
+def _reserved_tokens(request: GenerationInput, settings: Settings) -> int:
+    return max(settings.context_tokens, request.context_tokens or 0)
+
+
+def _has_exact_length(request: GenerationInput) -> bool:
+    """Whether it is a benchmark's request, whose completion must not be shortened."""
+    return bool(request.exact_prompt and request.max_new_tokens)
+
+
+def prompt_param(request: GenerationInput) -> str:
+    """The field of the body that an error about the prompt names."""
+    return "prompt" if request.prompts else "messages"
+
+
+def _more_context(card: ModelCard, tokens: int) -> str:
+    """The remedy for a context of more than `tokens`, as a suffix of the hint. Empty if the model does not allow that many."""
+    longest = card.max_context_tokens
+    return f", or free memory or add a laptop: the model allows {longest} tokens" if longest > tokens else ""
+
+
+def seed_for(seed: int, answer: int) -> int:
+    """The 64-bit seed of one completion of a request. It depends only on `seed` and the completion's index, and is `seed` for the
+    first.
+    """
+    if answer == 0:
+        return seed
+    return int(digest_hex(seed.to_bytes(8, "big"), answer.to_bytes(4, "big"), length_bytes=8), 16)

@@ -1,0 +1,80 @@
+"""The order in which placement requests are tried when memory is short (`planning.capacity.fallbacks`).
+
+Placing (`eviction`) and previews walk the same steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from meshinfer.planning.capacity.fallbacks import Permit, last_resort_permits, permit_8_bits, pool_steps
+from meshinfer.planning.plan import Preview
+from meshinfer.wire.messages import Place
+
+
+def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
+    """How many of `asks` to try before evicting: a smaller pool is better, as long as it holds one usual context."""
+    return max(1, sum(each.workload.pool_tokens >= usual_tokens for each in asks))
+
+
+def in_8_bits(asks: Sequence[Place]) -> list[Place]:
+    """Those of `asks` that leave the KV format open, each with the permission to use 8 bits."""
+    return _permitted(asks, permit_8_bits)
+
+
+def last_resorts(asks: Sequence[Place]) -> list[Place]:
+    """`asks` with the next last resort that applies to them. Empty if none is left."""
+    return next(filter(None, (_permitted(asks, permit) for permit in last_resort_permits())), [])
+
+
+def _permitted(asks: Sequence[Place], permit: Permit) -> list[Place]:
+    return [
+        replace(request, constraints=wider)
+        for request in asks
+        if request.placement is None and (wider := permit(request.constraints)) != request.constraints
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Ladder:
+    """Requests that differ only in their memory, in the steps of `fallbacks.pool_steps`."""
+
+    asks: Sequence[Place]
+    sparing: int | None = None
+
+    @property
+    def in_free_memory(self) -> Sequence[Place]:
+        """Those to try before any eviction."""
+        return pool_steps(self.asks, self.sparing, evicts=False)[-1]
+
+    @property
+    def evicting_steps(self) -> list[Sequence[Place]]:
+        return pool_steps(self.asks, self.sparing, evicts=True)
+
+
+def ladders_for(asks: Sequence[Place], sparing: int | None = None) -> list[Ladder]:
+    """All that is tried for `asks`: they themselves, and then with one more last resort each time."""
+    return [Ladder(asks, sparing), *ladders_for(last_resorts(asks), sparing)] if asks else []
+
+
+async def preview_first(
+    asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
+) -> tuple[Place, Preview]:
+    """The one of `asks` that a user's load places, with its preview. Within a step, that which evicts the fewest models.
+
+    If none fits, the result is the refusal of the smallest pool that holds one usual context.
+    """
+    ladders = ladders_for(asks, sparing_count(asks, asks[0].workload.context_tokens))
+    previews: dict[Place, Preview] = {}
+    for ladder in ladders:
+        for request in ladder.in_free_memory:
+            preview = previews[request] = await preview_of(request)
+            if preview.plans and not preview.evicts:
+                return request, preview
+        for step in ladder.evicting_steps:
+            previews |= {request: await preview_of(request) for request in step if request not in previews}
+            if possible := [(request, previews[request]) for request in step if previews[request].plans]:
+                return min(possible, key=lambda each: len(each[1].evicts))
+    refused = ladders[-1].in_free_memory[-1]
+    return refused, previews[refused]
