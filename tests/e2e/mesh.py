@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import threading
@@ -135,25 +136,29 @@ class RunningAnswer:
 
     def __init__(self, url: str, prompt: str, tokens: int, **fields: Any) -> None:
         self.started, self.text, self.ids, self.error = threading.Event(), "", set[str](), ""
+        self._enough = math.inf
         self._thread = threading.Thread(target=self._read, args=(url, prompt, tokens, fields))
         self._thread.start()
 
     def _read(self, url: str, prompt: str, tokens: int, fields: dict[str, Any]) -> None:
         try:
-            for chunk in client(url).chat.completions.create(
+            with client(url).chat.completions.create(
                 model=MODEL,
                 messages=[{"role": "user", "content": prompt}],
                 temperature=0,
                 stream=True,
                 max_tokens=tokens,
                 extra_body=fields,
-            ):
-                self.ids.add(chunk.id)
-                delta = chunk.choices[0].delta
-                self.text += delta.content or ""
-                self.text += "".join(call.function.arguments or "" for call in delta.tool_calls or () if call.function)
-                if len(self.text) > 20:
-                    self.started.set()
+            ) as stream:
+                for chunk in stream:
+                    self.ids.add(chunk.id)
+                    delta = chunk.choices[0].delta
+                    self.text += delta.content or ""
+                    self.text += "".join(c.function.arguments or "" for c in delta.tool_calls or () if c.function)
+                    if len(self.text) > 20:
+                        self.started.set()
+                    if len(self.text) >= self._enough:
+                        break
         except Exception as error:  # noqa: BLE001 - passed to the test, which fails
             self.error = repr(error)
 
@@ -163,6 +168,29 @@ class RunningAnswer:
         assert not self.error, self.error
         assert len(self.ids) == 1, "the response keeps its id"
         return self.text
+
+    def beginning(self, characters: int) -> str:
+        """Its first `characters`. It must also continue from here on, and is then cancelled."""
+        self._enough = max(characters, len(self.text) + 20)
+        assert len(self.answer()) >= self._enough, "the answer has ended too early"
+        return self.text[:characters]
+
+
+def long_answer(url: str, prompt: str) -> RunningAnswer:
+    """A started answer that outlasts a slow fault: the kernel's kill for memory takes 25 tokens or more.
+
+    Read it with `beginning`, which does not wait for the rest.
+    """
+    running = RunningAnswer(url, prompt, 400, ignore_eos=True)
+    assert running.started.wait(120), "no first tokens"
+    return running
+
+
+def wait_repaired(url: str, before: dict[str, Any]) -> dict[str, Any]:
+    """The only instance, once this node knows a later epoch than that of `before`. Gossip may lag behind the tokens."""
+    wait_until(lambda: any(each["epoch"] > before["epoch"] for each in instances(url)), PLACE_SECONDS, "it is repaired")
+    (repaired,) = instances(url)
+    return repaired
 
 
 @contextmanager

@@ -23,7 +23,9 @@ from tests.e2e.mesh import (
     get,
     instances,
     local_mesh,
+    long_answer,
     memory_for_two,
+    wait_repaired,
     wait_until,
 )
 
@@ -136,15 +138,13 @@ def test_killed_runner_is_restarted_without_moving_other_seats(
     mesh: LocalMesh, story: str, kill: Callable[[int], None]
 ) -> None:
     ask(mesh.url("alpha"), FRANCE, 1)
-    running_answer = RunningAnswer(mesh.url("gamma"), STORY, TOKENS)
-    assert running_answer.started.wait(120)
-    before = instances(mesh.url("alpha"))[0]
+    running_answer = long_answer(mesh.url("gamma"), STORY)
+    before = instances(mesh.url("gamma"))[0]
     victim = mesh.names_by_id()[before["seats"][-1]["node_id"]]
     kill(mesh.runners(victim)[0]["pid"])
-    assert running_answer.answer() == story
+    assert running_answer.beginning(len(story)) == story
     assert all(mesh.sees(name) == set(NAMES) for name in NAMES)
-    after = instances(mesh.url("alpha"))[0]
-    assert after["epoch"] > before["epoch"]
+    after = wait_repaired(mesh.url("alpha"), before)
     assert after["instance_id"] == before["instance_id"]
     # The seat that did not crash was not moved.
     assert after["seats"][0]["node_id"] == before["seats"][0]["node_id"]

@@ -13,9 +13,11 @@ import pytest
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from tests.e2e.mesh import FRANCE, MODEL, RunningAnswer, ask, get, instances, local_mesh, wait_until
+from tests.e2e.mesh import FRANCE, MODEL, ask, get, local_mesh, long_answer, wait_repaired, wait_until
 
 TOKENS = 24
+STORY, STORY_TOKENS = "Write a story about a laptop.", 13
+"""The next token is a near tie, which an all-reduce may decide differently."""
 
 
 @pytest.mark.slow
@@ -23,6 +25,7 @@ def test_tensor_group_answers_like_one_node_also_when_a_rank_is_lost(tmp_path: P
     with local_mesh(tmp_path, model_store, ("alpha", "beta", "gamma")) as mesh:
         mesh.place("alpha", 1, strategy="pipeline")
         alone = ask(mesh.url("alpha"), FRANCE, TOKENS)
+        story = ask(mesh.url("alpha"), STORY, STORY_TOKENS)
         mesh.delete_all("alpha")
         placed = mesh.place("beta", 3, strategy="tensor")
         assert {(seat["start"], seat["end"]) for seat in placed["seats"]} == {(0, 30)}
@@ -31,13 +34,12 @@ def test_tensor_group_answers_like_one_node_also_when_a_rank_is_lost(tmp_path: P
         shown = subprocess.run(bench, capture_output=True, text=True, check=True).stdout
         assert re.search(r"on \w+ \+ \w+ \+ \w+ 0–29", shown)
         assert "pred." in shown
-        answer = RunningAnswer(mesh.url("alpha"), FRANCE, TOKENS)
-        assert answer.started.wait(120), "no first tokens"
         victim = mesh.names_by_id()[placed["seats"][2]["node_id"]]
-        psutil.Process(mesh.runners(victim)[0]["pid"]).kill()
-        assert answer.answer() == alone
-        (repaired,) = instances(mesh.url("alpha"))
-        assert repaired["epoch"] > placed["epoch"]
+        runner = psutil.Process(mesh.runners(victim)[0]["pid"])
+        answer = long_answer(mesh.url("alpha"), STORY)
+        runner.kill()
+        assert answer.beginning(len(story)) == story
+        repaired = wait_repaired(mesh.url("alpha"), placed)
         assert get(mesh.url("alpha"), "/topology")["nodes"].keys() == {seat["node_id"] for seat in repaired["seats"]}
 
 
