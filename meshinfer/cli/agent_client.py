@@ -192,11 +192,17 @@ def stream_lines(url: str, api_key: str, path: str, body: Any) -> Generator[dict
 @contextmanager
 def open_stream(url: str, api_key: str, method: str, path: str, body: Any = None) -> Generator[Iterator[str]]:
     """Send a request, and give the lines of its response. Leaving the block cancels it. Raises the same errors as `get`."""
+    import httpx
+
     with explained_errors(url), http_client(url, api_key) as client, client.stream(method, path, json=body) as response:
         if response.is_error:
             response.read()
             answer_of(response, url)
-        yield response.iter_lines()
+        try:
+            yield response.iter_lines()
+        except httpx.RemoteProtocolError as error:  # the address is right, because the response has begun
+            what = f"the connection to the agent at {without_login(url)} broke during the response"
+            raise MeshinferError(what, do="if the agent has ended, `meshinfer restart` starts it again") from error
 
 
 def events_in(

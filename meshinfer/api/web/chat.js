@@ -41,7 +41,7 @@ export function Chat({ id }) {
   const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || (held[conversation.model] ? "" : conversation.model);
   const writing = useRunning(conversation);
   const draft = isNew ? "new" : id; // what is typed stays if another tab deletes the chat
-  const [edited, setEdited] = useEdited(draft, conversation);
+  const [edited, setEdited, isEditLost] = useEdited(draft, conversation);
 
   const choose = (other) => (stored ? update(id, () => ({ model: other })) : setChosen({ ...chosen, model: other }));
   const setOptions = (changes) => {
@@ -91,13 +91,14 @@ export function Chat({ id }) {
         </button>
         <${ModelChoice} model=${model} onChange=${choose} disabled=${writing !== null} />
         ${stored && html`<button class="quiet" type="button" aria-label="Export as Markdown" title="Export as Markdown" onClick=${toExport}><${Icon} name="download" /></button>`}
-        <${ChatOptions} options=${options} onChange=${setOptions} />
+        <${ChatOptions} options=${options} onChange=${setOptions} hasMessages=${messages.length > 0} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
       ${lacksSpace(conversation) && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Export it", act: toExport }} /></div>`}
       ${!isNew && !stored && html`<div><p class="notice" role="status">This chat was deleted, or was private. Your next message begins a new one.</p></div>`}
       <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} begin=${model && begin} edit=${setEdited} ...${actions} />
       ${edited !== null && html`<p class="hint">You are editing a message. Its earlier version stays in the chat. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Cancel</button></p>`}
+      ${isEditLost && html`<p class="notice" role="status">Another tab has changed the message that you were editing. Your text would now be sent as a new message.</p>`}
       ${!can(model, "vision") && messages.slice(0, edited ?? undefined).some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
       ${messages.length === 0 && options.system?.trim() && html`<p class="hint system" dir="auto">System prompt: ${options.system}</p>`}
       <${Composer}
@@ -121,7 +122,7 @@ export function Chat({ id }) {
 
 /**
  * The index of the question that is written again, or null. It outlasts a reload.
- * If another tab replaces that question, the edit ends, and its text becomes the draft of a new message.
+ * If another tab replaces that question, the edit ends, and its text becomes the draft of a new message. The third result says so.
  */
 function useEdited(draft, { messages, options }) {
   const [, redraw] = useState(0);
@@ -136,8 +137,9 @@ function useEdited(draft, { messages, options }) {
   if (mark.content && (messages[mark.index]?.role !== "user" || `> ${messages[mark.index].content}` !== mark.content)) {
     if (!readDraft(draft).content) keepDraft(draft, readDraft(`${draft} edit`));
     setEdited(null);
+    marks[draft].isLost = messages.length > 0;
   }
-  return [marks[draft].index ?? null, setEdited];
+  return [marks[draft].index ?? null, setEdited, marks[draft].isLost];
 }
 
 /** What the chat itself can do about the error of an answer; undefined if nothing. */

@@ -41,12 +41,19 @@ export function ModelChoice({ model, onChange, disabled }) {
   </label>`;
 }
 
+const PRIVATE = "Make this chat private? It is deleted from this browser's storage, and ends when you close or reload the page.";
+
 /** `onChange` gets the options that have changed. */
-export function ChatOptions({ options, onChange }) {
+export function ChatOptions({ options, onChange, hasMessages }) {
   // Stored as text after each key: every live update renders the fields again from `options`.
   const set = (name) => (event) => onChange({ [name]: event.target.value });
-  const clamp = (name) => ({ target: { validity, min, max } }) => {
+  const clamp = (name) => ({ target: { validity, min, max, step, value } }) => {
     if (validity.rangeUnderflow || validity.rangeOverflow) onChange({ [name]: validity.rangeOverflow ? max : min });
+    else if (validity.stepMismatch && step === "1") onChange({ [name]: String(Math.round(value)) });
+  };
+  const setPrivate = ({ target }) => {
+    if (target.checked && hasMessages && !confirm(PRIVATE)) target.checked = false;
+    else onChange({ isPrivate: target.checked });
   };
   const box = useRef(null);
   useEffect(() => {
@@ -77,7 +84,7 @@ export function ChatOptions({ options, onChange }) {
           onInput=${set("maxTokens")} onBlur=${clamp("maxTokens")} />
       </label>
       <label class="choice">
-        <input type="checkbox" checked=${options.isPrivate ?? false} onChange=${(event) => onChange({ isPrivate: event.target.checked })} />
+        <input type="checkbox" checked=${options.isPrivate ?? false} onChange=${setPrivate} />
         Private: not stored in this browser or on any laptop's disk
       </label>
       <p class="hint">New chats begin with the options that you used last, except those of private chats.</p>

@@ -9,6 +9,7 @@ const OPENING = /^(?:\$\$|\\\[|\\begin\{)/;
 const PARENTHESES = /^\\\(([\s\S]+?)\\\)/;
 // "$5 and $6" are prices: the text between the signs neither begins nor ends with a space, and no word follows.
 const DOLLARS = /^\$((?:\\.|[^\s$\\])(?:(?:\\.|[^$\\\n])*?(?:\\.|[^\s$\\]))?)\$(?!\w)/;
+const IN_ROW = /(?<![\w$`])\$[^\s$\d](?:[^$`]*[^\s$])?\$(?![\w`])|\\\([^`]+?\\\)/g;
 const SPACED_DOLLARS = /^\$ +([^$\n]*?[^\s$]) +\$(?!\w)/;
 const LOOKS_LIKE_MATHS = /[\\^_=+*/<>]|^\s*[a-z](\([^)]*\))?\s*$|^\s[\s\S]*\s$/i; // \[1\] is an escaped bracket
 const MOST_LINES = 100;
@@ -42,6 +43,11 @@ function inline(state, silent) {
   if (!silent) Object.assign(state.push("formula", "", 0), { content: formula.trim(), meta: { display: large !== null } });
   state.pos += source.length;
   return true;
+}
+
+/** A table's row with the bars in its formulas escaped: models write $P(A|B)$ there, which would end the cell. */
+export function withEscapedBars(row) {
+  return row.replace(IN_ROW, (formula) => formula.replace(/\\\|/g, "\\Vert ").replaceAll("|", "\\|"));
 }
 
 /** A plugin of markdown-it. */

@@ -2,7 +2,7 @@
 // that markup in a model's answer stays text. Images are shown as links: loading them would tell others about the answer.
 
 import { Code } from "./code.js";
-import { Formula, formulas } from "./formulas.js";
+import { Formula, formulas, withEscapedBars } from "./formulas.js";
 import { html, useMemo } from "./html.js";
 import footnotes from "./vendor/markdown-it-footnote.js";
 import markdownIt from "./vendor/markdown-it.js";
@@ -33,7 +33,11 @@ parser.inline.ruler.before("emphasis", "product", (state, silent) => {
 export function Markdown({ text }) {
   return useMemo(() => {
     const [lines, found] = [text.split(/\r\n?|\n/), {}];
-    const blocks = tree(parser.parse(text, found));
+    let tokens = parser.parse(text, found);
+    const tables = tokens.filter((token) => token.type === "table_open");
+    const escaped = lines.map((line, at) => (tables.some(({ map }) => map[0] <= at && at < map[1]) ? withEscapedBars(line) : line));
+    if (escaped.some((line, at) => line !== lines[at])) tokens = parser.parse(escaped.join("\n"), {});
+    const blocks = tree(tokens);
     const defined = JSON.stringify([found.references, Object.keys(found.footnotes?.refs ?? {})]); // these may follow at the end
     const source = ({ map }) => (map ? lines.slice(...map).join("\n") : text);
     for (const { token } of blocks) if (token.type === "reference_definition" && isCitation(token.meta.label, text)) token.content = source(token);

@@ -39,7 +39,7 @@ def agent_url(api: str | None, home: Path | None, *, updates: bool = True) -> st
     found = api_of(home_or_default(home))
     if found is None and home is not None:
         if agent_runs(home):
-            raise NoAgent(f"the agent in {home} is starting", do="try again when `meshinfer up` has shown its address")
+            raise NoAgent(f"the agent in {home} is starting", do="try again in a moment")
         raise NoAgent(
             f"no agent answers in {home}",
             do="start one with `meshinfer up`, or name another with --home, --api ADDRESS or MESHINFER_API",

@@ -20,10 +20,12 @@ from meshinfer.cli.options import (
     JsonOption,
     ModelArgument,
     VerboseOption,
+    home_or_default,
 )
 from meshinfer.cli.output.mesh_texts import interruption_lines, name_of, route, without_cpu_name
 from meshinfer.cli.output.progress import load_text, waiting_text
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
+from meshinfer.transport.home_lock import agent_runs
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -133,7 +135,9 @@ def ps(
     for line in interruption_lines(loaded.get("interruptions", ()), home):
         err.print(line)
     if not url:
-        err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
+        is_starting = agent_runs(home_or_default(home))
+        text = "The agent is starting." if is_starting else "No agent runs. `meshinfer run MODEL` starts one."
+        err.print(with_home(text, home), style="dim", soft_wrap=True)
 
 
 def _processor(seat: Any, node: Any, *, verbose: bool) -> str:

@@ -372,7 +372,8 @@ def _current_state(dials: Dials) -> str:
     try:
         found = get(dials.url, dials.api_key, "/instance")
         is_ready = all(each["state"] == "ready" for each in found["instances"]) and "waiting_for" not in found
-        model_id = dials.model if is_ready else weights_of(dials.url, dials.api_key, dials.model)
+        busy = dict.fromkeys(each["model_id"] for each in found["instances"] if is_answering(each))
+        model_id = dials.model if is_ready and not busy else weights_of(dials.url, dials.api_key, dials.model)
     except MeshinferError:
         return f"asking {dials.model} …"  # the request itself will report the error
     if waiting := waiting_text(model_id, found.get("waiting_for", ())):
@@ -380,4 +381,6 @@ def _current_state(dials: Dials) -> str:
     for instance in found["instances"]:
         if instance["model_id"] == model_id and instance["state"] != "ready":
             return loading_text(instance, dials.url, dials.api_key)
+    if busy and all(each["model_id"] != model_id for each in found["instances"]):
+        return f"asking {dials.model}, which may need the memory that {printable(', '.join(busy))} is using …"
     return f"asking {dials.model} …"

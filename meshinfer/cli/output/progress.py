@@ -21,21 +21,25 @@ if TYPE_CHECKING:
 
 _UNCOUNTED = frozenset({"reading", "converting"})
 """Phases that know their size, but not how far they are."""
+_FIGURES_COLUMNS = 44
+"""For `100% of 40.0 GiB, 40.0 MiB/s, 12 min left`, and the gaps."""
 
 
 @contextmanager
 def bars() -> Generator[Callable[[job.Progress], None]]:
-    """Show one progress bar per kind of work, for one file after another. Without a terminal, print a line per file."""
+    """Show a progress bar for the present step. Without a terminal, print a line per file."""
     from rich import progress  # noqa: PLC0415 - most commands start without it
 
     class Figures(progress.ProgressColumn):
         def render(self, task: progress.Task) -> Text:
             return Text(_figures(task))
 
-    # On a narrow terminal the description is folded, and the figures stay whole.
+    # Fixed widths keep the row steady. The figures stay whole.
+    bar_columns = max(8, err.width // 10)
+    description = Column(width=min(60, max(12, err.width - bar_columns - _FIGURES_COLUMNS)), no_wrap=True)
     drawn = progress.Progress(
-        progress.TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold")),
-        progress.BarColumn(max(8, err.width // 10), table_column=Column(no_wrap=True)),
+        progress.TextColumn("{task.description}", markup=False, table_column=description),
+        progress.BarColumn(bar_columns, table_column=Column(no_wrap=True)),
         Figures(Column(no_wrap=True)),
         console=err,
     )
@@ -46,7 +50,8 @@ def bars() -> Generator[Callable[[job.Progress], None]]:
         nonlocal current
         total = None if moment.phase in _UNCOUNTED else moment.total_bytes or None
         if current is None or _kind(current[0]) != _kind(moment.what):
-            _complete(drawn, current)
+            if current:
+                drawn.remove_task(current[1])
             current = (moment.what, drawn.add_task(moment.what, total=total))
             if not err.can_redraw:
                 err.print(moment.what, soft_wrap=True)

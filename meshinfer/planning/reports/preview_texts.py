@@ -21,6 +21,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, JACCL, RING, ChannelKind, Placement
 
 NAMED_NODES = 8
+_RAISE_LIMIT = "raise a limit with `meshinfer config set memory SIZE` and restart"
 
 
 def refusal(
@@ -248,7 +249,7 @@ def mesh_too_small_summary(card: ModelCard, memory: Sequence[SeatMemory], free_b
 def more_memory(workload: Workload, fitting_context: int) -> str:
     """The remedy for a mesh that is too small."""
     can_reserve_less = fitting_context or workload.concurrency > 1
-    setting = "lower --context or --concurrency" if can_reserve_less else "raise --memory where it is set"
+    setting = "lower --context or --concurrency" if can_reserve_less else _RAISE_LIMIT
     return f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
 
 
@@ -280,7 +281,7 @@ def cannot_be_cut(
 
 def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory]) -> Refusal:
     """Refusal of an embedder that fits on no node. `alone` has its memory on each node, the least shortfall first."""
-    seat, remedy = alone[0], "Free memory there, raise --memory where it is set, or use a smaller model."
+    seat, remedy = alone[0], f"Free memory there, {_RAISE_LIMIT}, or use a smaller model."
     text = (
         f"{card.model_id} runs whole on one node, and needs {format_bytes(seat.need_bytes)}; the largest, "
         f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free{_short_pools(seat) and ', too little'}"

@@ -26,6 +26,8 @@ SHOWN = {
     "2*3*4, 2**10 and 3**2, *so*": "<p>2*3*4, 2**10 and 3**2, <em>so</em></p>",
     "&rarr; &#8364; &amp;lt; AT&T `&rarr;`": "<p>→ € &amp;lt; AT&amp;T <code>&amp;rarr;</code></p>",
     "| a |\n|---|\n| 1<br>2<b> |": "<div><table><thead><tr><th>a</th></tr></thead><tbody><tr><td>1<br>2&lt;b&gt;</td></tr></tbody></table></div>",
+    "|a|b|\n|-|-|\n| $P(A|B)$ | $5 |\n|$5|$6|": "<div><table><thead><tr><th>a</th><th>b</th></tr></thead><tbody>"
+    "<tr><td><span>P(A|B)</span></td><td>$5</td></tr><tr><td>$5</td><td>$6</td></tr></tbody></table></div>",
     "Use <br> or List<T>": "<p>Use &lt;br&gt; or List&lt;T&gt;</p>",
     "<script>\n*a*\n</script>": "<p>&lt;script&gt;\n*a*\n&lt;/script&gt;</p>",
     "Yes[^n] ^[a-z]\n\n[^n]: A *note*.": "<p>Yes<sup>[n]</sup> ^[a-z]</p><div><span>[n]</span><div><p>A <em>note</em>.</p></div></div>",
