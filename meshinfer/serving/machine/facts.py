@@ -210,7 +210,7 @@ def _key() -> str:
     compiler = shutil.which("g++") or ""
     # Updates of a clone keep the version, and may fix kernels that did not compile.
     kernels = [path.read_bytes() for path in sorted(KERNEL_SOURCES.glob("*.[hc]*"))]
-    kernels.append(KERNEL_SOURCES.with_name("trial.py").read_bytes())  # a GPU must have passed this one
+    kernels.append((KERNEL_SOURCES.parent / "machine" / "trial.py").read_bytes())  # a GPU must have passed it
     compiled = [path.name for path in sorted(KERNEL_SOURCES.glob("*.so"))]  # a wheel with them may replace one without
     named = "|".join([*versions, platform.platform(), sys.executable, *settings, compiler, *compiled])
     return digest_hex(named.encode(), *kernels)
