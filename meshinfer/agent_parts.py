@@ -314,12 +314,8 @@ class AgentParts:
         return part.info if part else None
 
     async def _has_same_vocabulary(self, one: ModelId, other: ModelId) -> bool:
-        return not await trio.to_thread.run_sync(
-            vocabulary_difference,
-            await self.files.text_directory(one),
-            await self.files.text_directory(other),
-            abandon_on_cancel=True,
-        )
+        directories = await self.files.text_directory(one), await self.files.text_directory(other)
+        return not await trio.to_thread.run_sync(vocabulary_difference, *directories, abandon_on_cancel=True)
 
     def _missing_companion(self, model_id: ModelId) -> ModelId | None:
         return missing_companion(model_id, self.setup.settings, stored_in(self.network.mesh.topology()))

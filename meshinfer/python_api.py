@@ -140,14 +140,8 @@ class Node:
             for seat, runs_on in zip(best["seats"], best.get("runs_on") or repeat(""), strict=False)
         )
         speed: dict[str, float] = best["prediction"] or {}
-        return ModelPlan(
-            best.get("model_id", model),
-            layers,
-            best["reason"],
-            speed.get("ttft_seconds"),
-            speed.get("tokens_per_second_alone"),
-            best.get("kv_cache", "f32"),
-        )
+        predicted = speed.get("ttft_seconds"), speed.get("tokens_per_second_alone")
+        return ModelPlan(best.get("model_id", model), layers, best["reason"], *predicted, best.get("kv_cache", "f32"))
 
     def generate(
         self,

@@ -188,9 +188,8 @@ class ModelPart:
                 layers = self._layers_of(rank, ranks)
                 is_known = any(part.layers == layers and part.has_rank(rank, ranks) for part in found)
                 if not is_known and not whole.issuperset(layers):
-                    found.append(
-                        HeldPart(card.model_id, card.digest, layers, self.size_bytes, self.model_bytes, rank, ranks)
-                    )
+                    sizes = self.size_bytes, self.model_bytes
+                    found.append(HeldPart(card.model_id, card.digest, layers, *sizes, rank, ranks))
         return tuple(found)
 
     def _layers_of(self, rank: int, ranks: int) -> tuple[tuple[int, int], ...]:

@@ -83,10 +83,9 @@ class Problem:
         self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
         self._kv_cache: Literal["", KvFormat] = "" if constraints.kv_cache == "auto" else constraints.kv_cache
         self.kv_format: KvFormat = self._kv_cache or DEFAULT_KV_FORMAT
+        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
         self._snapshots = snapshots
-        self.stage_hosts = StageHosts(
-            card, workload, self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
-        )
+        self.stage_hosts = StageHosts(card, workload, *terms)
         self.terms = self.stage_hosts.terms
         self.strategy = constraints.strategy
         self.constraints = constraints
@@ -108,19 +107,8 @@ class Problem:
         return self._varied(self.channel, micro_batches)
 
     def _varied(self, channel: ChannelKind, micro_batches: int) -> Problem:
-        varied = Problem(
-            self.topology,
-            self.card,
-            self.workload,
-            self.constraints,
-            self.nodes,
-            self.prefill_chunk_tokens,
-            channel,
-            micro_batches,
-            self._snapshots,
-            self.engines,
-            self.expert_slots,
-        )
+        given = self.topology, self.card, self.workload, self.constraints, self.nodes, self.prefill_chunk_tokens
+        varied = Problem(*given, channel, micro_batches, self._snapshots, self.engines, self.expert_slots)
         # Neither nodes nor links depend on what varies.
         varied._traits, varied._links = self._traits, self._links
         return varied
@@ -189,38 +177,19 @@ class Problem:
         if index not in self._choices:
             node, self._choices[index] = self.nodes[index], None
             if LLAMA_ENGINE in (own := engines_on(node, self.card, self.engines)):
-                self._choices[index] = NodeEngines(
-                    node,
-                    self.traits(index),
-                    self._llama_needs,
-                    self.stage_hosts,
-                    self._by_layer,
-                    has_mlx=DEFAULT_ENGINE in own,
-                    allows_disk=self.allows_disk,
-                )
+                given = node, self.traits(index), self._llama_needs, self.stage_hosts, self._by_layer
+                self._choices[index] = NodeEngines(*given, has_mlx=DEFAULT_ENGINE in own, allows_disk=self.allows_disk)
         return self._choices[index]
 
     @cached_property
     def _llama_needs(self) -> LlamaNeeds:
-        return LlamaNeeds(
-            self.card,
-            self.workload.context_tokens,
-            self.workload.concurrency,
-            self.prefill_chunk_tokens,
-            self.kv_format,
-            self._snapshots,
-        )
+        pool = self.workload.context_tokens, self.workload.concurrency
+        return LlamaNeeds(self.card, *pool, self.prefill_chunk_tokens, self.kv_format, self._snapshots)
 
     @cached_property
     def _by_layer(self) -> StageHosts:
-        return StageHosts(
-            self.card,
-            self.workload,
-            range(self.card.layer_count + 1),
-            self.prefill_chunk_tokens,
-            self.activations,
-            self._micro_batches,
-        )
+        terms = self.prefill_chunk_tokens, self.activations, self._micro_batches
+        return StageHosts(self.card, self.workload, range(self.card.layer_count + 1), *terms)
 
     def group(self, members: Sequence[int]) -> StageHost:
         """These nodes as a tensor group."""

@@ -110,12 +110,8 @@ def _on_same_node(query: PlanQuery, usual: Preview) -> Preview:
     best = there.plans[0]
 
     def predicted(plan: Plan) -> Plan:
-        plan = replace(
-            plan,
-            prediction=predict_placement(
-                plan.placement, query.topology, query.card, query.workload, query.prefill_chunk_tokens
-            ),
-        )
+        given = query.topology, query.card, query.workload, query.prefill_chunk_tokens
+        plan = replace(plan, prediction=predict_placement(plan.placement, *given))
         return replace(
             plan, reason=plan_texts.reasons(query.topology, query.card, (best, plan), (), query.constraints)[1]
         )

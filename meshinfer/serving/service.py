@@ -63,20 +63,8 @@ class Serving(NamedTuple):
         demand = Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
         registry = ReplicatedRegistry(this_node)
-        return cls(
-            this_node,
-            seats,
-            planner,
-            client,
-            channels,
-            sessions,
-            demand,
-            cache,
-            cache_sync,
-            waits,
-            registry,
-            Pausing(this_node, cache),
-        )
+        services = seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry
+        return cls(this_node, *services, Pausing(this_node, cache))
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""

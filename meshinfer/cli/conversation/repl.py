@@ -334,15 +334,8 @@ class Conversation:
 
     def _save_file(self, name: str) -> None:
         dials, path = self.dials, self._saved / f"{name}.json"
-        saved = _Saved(
-            dials.model,
-            self.messages,
-            dials.max_tokens,
-            dials.temperature,
-            dials.seed,
-            dict(dials.options),
-            self._context_tokens,
-        )
+        parameters = dials.max_tokens, dials.temperature, dials.seed, dict(dials.options), self._context_tokens
+        saved = _Saved(dials.model, self.messages, *parameters)
         try:
             write_atomically(path, msgspec.json.format(msgspec.json.encode(saved)))
         except OSError as error:

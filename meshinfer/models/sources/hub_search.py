@@ -152,6 +152,5 @@ def _match(model: ModelInfo) -> HubMatch | None:
     model_type = _text(model.config, "model_type")
     is_head, needs_vlm = model_type in SEPARATE_HEADS, model_type in VLM_FAMILIES
     needs_vlm = needs_vlm and not tags
-    return HubMatch(
-        model_id, model.downloads or 0, bool(model.gated), size, problem, is_head, needs_vlm, needs_llama, tuple(tags)
-    )
+    facts = problem, is_head, needs_vlm, needs_llama, tuple(tags)
+    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, *facts)
