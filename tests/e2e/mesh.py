@@ -30,6 +30,8 @@ FRANCE = "What is the name of the capital of France?"
 IS_EXACT = sys.platform == "linux"
 """Whether every text is the same however it is split and batched. With a Mac's 16 bits and with llama.cpp on Windows, near ties
 fall either way."""
+STORY_TIE_AT = 40
+"""Characters of "Write a story about a laptop." that all platforms agree on. Its tokens 13 and 18 are near ties."""
 SETTLE_SECONDS = 60.0
 PLACE_SECONDS = 180.0
 """Time for three runners to start and load on two cores that are shared with other tests."""
@@ -234,6 +236,13 @@ def ask(url: str, question: str, tokens: int = 24) -> str:
         model=MODEL, messages=[{"role": "user", "content": question}], temperature=0, max_tokens=tokens
     )
     return answer.choices[0].message.content or ""
+
+
+def assert_same_text(found: str, expected: str, *, tie_at: int) -> None:
+    """Compare whole texts if `IS_EXACT`, otherwise the `tie_at` characters before the first near tie."""
+    assert tie_at > 0, "a text that begins with a near tie proves nothing"
+    end = None if IS_EXACT else tie_at
+    assert found[:end] == expected[:end], f"{found!r} instead of {expected!r}"
 
 
 def wait_until(is_so: Callable[[], bool], seconds: float, what: str) -> float:

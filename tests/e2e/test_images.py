@@ -11,8 +11,16 @@ import anthropic
 import ollama
 import pytest
 
-from tests.e2e.mesh import IS_EXACT, MODEL, PLACE_SECONDS, LocalMesh, client
-from tests.e2e.vision_mesh import data_url, picture, question_about, reference, smolvlm, vision_mesh
+from tests.e2e.mesh import MODEL, PLACE_SECONDS, LocalMesh, client
+from tests.e2e.vision_mesh import (
+    assert_text_of_reference,
+    data_url,
+    picture,
+    question_about,
+    reference,
+    smolvlm,
+    vision_mesh,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -32,10 +40,10 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, source: Path) -> Iterator[Loc
 
 
 def _check(source: Path, shape: str, colour: str, text: str | None, prompt_tokens: int | None) -> None:
-    expected, expected_tokens, _ = reference(source, picture(shape, colour), QUESTION, TOKENS)
+    _, expected_tokens, _ = reference(source, picture(shape, colour), QUESTION, TOKENS)
     assert colour in (text or "").lower()
     assert prompt_tokens == expected_tokens
-    assert (text or "").strip() == expected.strip() or not IS_EXACT
+    assert_text_of_reference(text or "", source, picture(shape, colour), QUESTION, TOKENS)
 
 
 def test_openai_chat_has_the_tokens_of_mlx_vlm_and_caches_the_image(mesh: LocalMesh, source: Path) -> None:

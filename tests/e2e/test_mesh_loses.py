@@ -16,10 +16,11 @@ from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import (
     FRANCE,
-    IS_EXACT,
+    STORY_TIE_AT,
     LocalMesh,
     RunningAnswer,
     ask,
+    assert_same_text,
     get,
     instances,
     local_mesh,
@@ -90,11 +91,8 @@ def test_answer_survives_a_suspended_node_and_the_node_returns(mesh: LocalMesh, 
 def test_answer_survives_a_killed_node_and_the_node_returns(mesh: LocalMesh, story: str) -> None:
     origin, victim, running_answer = lose(mesh, psutil.Process.kill)
     answer = running_answer.answer()
-    if IS_EXACT:
-        assert answer == story
-    else:  # the first near tie is at token 18
-        assert answer[:40] == story[:40]
-        assert len(answer) > len(story) / 2
+    assert_same_text(answer, story, tie_at=STORY_TIE_AT)
+    assert len(answer) > len(story) / 2
     placed = instances(mesh.url(origin))[0]
     assert all(seat["node_id"] != mesh.node_id(victim) for seat in placed["seats"])
     before = mesh.node_id(victim)

@@ -44,6 +44,7 @@ def whole_answers(tmp_path_factory: pytest.TempPathFactory, model_store: Path) -
 
 
 QUESTIONS = (FRANCE, "Name three colors.", "What is 2 + 2?") if IS_EXACT else (FRANCE,) * 3
+"""Where near ties fall either way, only the question without one."""
 
 
 def test_single_nodes_are_refused_with_the_missing_memory(mesh: LocalMesh) -> None:
@@ -94,7 +95,7 @@ def test_concurrent_requests_on_all_nodes_create_one_instance(mesh: LocalMesh, w
     with ThreadPoolExecutor(6) as pool:
         asked = [(name, question) for name in NAMES for question in QUESTIONS[:2]]
         answers = list(pool.map(lambda pair: ask(mesh.url(pair[0]), pair[1]), asked))
-    assert answers == [whole_answers[question] for _, question in asked] or not IS_EXACT
+    assert answers == [whole_answers[question] for _, question in asked]
     assert {tuple(i["instance_id"] for i in instances(mesh.url(name))) for name in NAMES} == {
         (instances(mesh.url("alpha"))[0]["instance_id"],)
     }

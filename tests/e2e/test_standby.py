@@ -7,7 +7,16 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, RunningAnswer, ask, get, local_mesh, wait_until
+from tests.e2e.mesh import (
+    PLACE_SECONDS,
+    STORY_TIE_AT,
+    RunningAnswer,
+    ask,
+    assert_same_text,
+    get,
+    local_mesh,
+    wait_until,
+)
 
 pytestmark = pytest.mark.ci
 
@@ -37,6 +46,6 @@ def test_a_standby_beside_a_seat_takes_over(tmp_path: Path, model_store: Path) -
         running = RunningAnswer(url, STORY, TOKENS)
         assert running.started.wait(120), "no first tokens"
         mesh.agents["beta"].kill()
-        assert running.answer() == story or not IS_EXACT
+        assert_same_text(running.answer(), story, tie_at=STORY_TIE_AT)
         wait_until(lambda: len(mesh.runners("alpha")) == 2, PLACE_SECONDS, "alpha has both seats")
         assert {each["pid"] for each in mesh.runners("alpha")} <= before

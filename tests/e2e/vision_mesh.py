@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,12 @@ import PIL.ImageDraw
 import pytest
 
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import MODEL, LocalMesh, local_mesh
+from tests.e2e.mesh import MODEL, LocalMesh, assert_same_text, local_mesh
 
 REPOSITORY = "HuggingFaceTB/SmolVLM-256M-Instruct"
 LAYERS = {"alpha": 12, "beta": 18}
+NEAR_TIE = 0.25
+"""In log-probabilities: twice what rounding to bfloat16 moves them. Raising it compares less text off Linux."""
 
 
 def smolvlm(directory: Path, *, has_tiles: bool = False) -> Path:
@@ -81,12 +84,17 @@ def question_about(file: bytes, question: str) -> Any:
 
 @cache
 def reference(source: Path, file: bytes, question: str, tokens: int) -> tuple[str, int, int]:
-    """The greedy response of mlx-vlm alone in float32, the number of its prompt's tokens, and that of its own."""
+    """The greedy response of mlx-vlm alone in float32, its prompt's tokens, and its characters before a near tie."""
     command = [sys.executable, "-m", __name__, str(source), question, str(tokens)]
     root = Path(__file__).parents[2]
     done = subprocess.run(command, input=file, capture_output=True, cwd=root, timeout=600, check=False)
     assert done.returncode == 0, done.stderr.decode(errors="replace")
     return tuple(json.loads(done.stdout.splitlines()[-1]))
+
+
+def assert_text_of_reference(text: str, source: Path, file: bytes, question: str, tokens: int) -> None:
+    expected, _, tie_at = reference(source, file, question, tokens)
+    assert_same_text(text.strip(), expected.strip(), tie_at=tie_at)
 
 
 def _print_reference(source: str, question: str, tokens: str) -> None:
@@ -101,8 +109,12 @@ def _print_reference(source: str, question: str, tokens: str) -> None:
     model.set_dtype(mx.float32)
     prompt: Any = mlx_vlm.apply_chat_template(processor, model.config, question, num_images=1)
     image: Any = [PIL.Image.open(io.BytesIO(sys.stdin.buffer.read()))]
-    result = mlx_vlm.generate(model, processor, prompt, image, max_tokens=int(tokens), temperature=0.0)
-    sys.stdout.write(f"\n{json.dumps([result.text, result.prompt_tokens, result.generation_tokens])}\n")
+    steps: list[Any] = list(
+        mlx_vlm.stream_generate(model, processor, prompt, image, max_tokens=int(tokens), temperature=0.0)
+    )
+    clear = takewhile(lambda step: (top := mx.topk(step.logprobs, 2)).max() - top.min() >= NEAR_TIE, steps)
+    text, tie_at = "".join(step.text for step in steps), len("".join(step.text for step in clear).strip())
+    sys.stdout.write(f"\n{json.dumps([text, steps[-1].prompt_tokens, tie_at])}\n")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from meshinfer.testing.agent_process import RunningAgent, agent
-from tests.e2e.mesh import IS_EXACT, SETTLE_SECONDS, wait_until
+from tests.e2e.mesh import SETTLE_SECONDS, assert_same_text, wait_until
 from tests.releases.conftest import DATA, copy_home
 
 EXPECTED = json.loads((DATA / "fifth_release.json").read_text(encoding="utf-8"))
@@ -47,10 +47,11 @@ def test_the_last_placement_keeps_its_context(opened: RunningAgent) -> None:
 def test_a_renamed_model_keeps_its_name_on_its_node(opened: RunningAgent) -> None:
     assert (opened.node_id, opened.name) == (EXPECTED["node_id"], EXPECTED["name"])
     recorded = EXPECTED["completions"][RENAMED]
-    texts = {complete(opened, recorded["request"] | {"model": name}) for name in (RENAMED, "tiny-gguf")}
-    assert texts == {recorded["text"]} or not IS_EXACT  # recorded on a CPU; Metal rounds differently
+    for name in (RENAMED, "tiny-gguf"):
+        text = complete(opened, recorded["request"] | {"model": name})
+        assert_same_text(text, recorded["text"], tie_at=1)  # the second token wins by less than 0.01
 
 
 def test_spare_layers_serve_a_model_without_its_holder(opened: RunningAgent) -> None:
     recorded = EXPECTED["completions"]["shared"]
-    assert complete(opened, recorded["request"]) == recorded["text"] or not IS_EXACT
+    assert_same_text(complete(opened, recorded["request"]), recorded["text"], tie_at=2)  # the third wins by 0.02

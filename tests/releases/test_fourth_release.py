@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.testing.agent_process import RunningAgent, agent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, load_or_make
-from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, instances, wait_until
+from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
 from tests.releases.conftest import DATA, copy_home
 
 EXPECTED = json.loads((DATA / "fourth_release.json").read_text(encoding="utf-8"))
@@ -58,6 +58,7 @@ def test_a_key_finds_its_prefix_cache_and_a_removed_one_is_refused(opened: Runni
     assert complete(opened, "revoked").status_code == 401
     response = complete(opened, "phone")
     assert response.status_code == 200, response.text
-    if IS_EXACT:  # recorded on a CPU; Metal rounds differently
-        assert response.json()["choices"][0]["text"] == EXPECTED["completion"]
+    text = response.json()["choices"][0]["text"]
+    assert_same_text(text, EXPECTED["completion"], tie_at=3)  # the fourth token wins by 0.03
+    if IS_EXACT:  # the cache was written on Linux, and other devices may have another block format
         assert response.json()["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128

@@ -16,7 +16,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
-from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, RunningAnswer, ask
+from tests.e2e.mesh import FRANCE, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask, assert_same_text
 
 LAST_RELEASE = "80e94817f8c92ba0a3eaf802a23300dec707d13f"
 WITHOUT_ROSTER = "3ad14132e91730f4fa6f93c245f915c756131dba"
@@ -101,7 +101,7 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
         running = RunningAnswer(new.url, STORY, 48)
         assert running.started.wait(120), "no first tokens"
         group.kill("n1")
-        assert running.answer() == story or not IS_EXACT
+        assert_same_text(running.answer(), story, tie_at=STORY_TIE_AT)
         assert set(stages(group)) == {new.node_id}
 
 

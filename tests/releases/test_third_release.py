@@ -20,7 +20,7 @@ import pytest
 from meshinfer.mesh.address_book import AddressBook
 from meshinfer.testing.agent_process import RunningAgent, agent
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, instances, wait_until
+from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
 from tests.releases.conftest import DATA, copy_home
 
 EXPECTED = json.loads((DATA / "third_release.json").read_text(encoding="utf-8"))
@@ -41,8 +41,9 @@ def assert_cache_hit(opened: RunningAgent, engine: str) -> None:
     assert [seat["engine"] for each in instances(opened.url) for seat in each["seats"]] == [engine]
     response = httpx.post(f"{opened.url}/v1/completions", json=EXPECTED["request"], timeout=200)
     assert response.status_code == 200, response.text
-    if IS_EXACT:  # recorded on a CPU; Metal rounds differently
-        assert response.json()["choices"][0]["text"] == EXPECTED["completions"][engine]
+    text = response.json()["choices"][0]["text"]
+    assert_same_text(text, EXPECTED["completions"][engine], tie_at=3)  # the fourth token wins by 0.03
+    if IS_EXACT:  # the cache was written on Linux, and other devices may have another block format
         assert response.json()["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
 
 
