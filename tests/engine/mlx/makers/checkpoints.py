@@ -16,13 +16,14 @@ import numpy as np
 
 FILE = Path(__file__).with_name("checkpoints.json")
 VOCABULARY = 96
-PROMPT = [3 + (n * n + 5 * n) % 90 for n in range(21)]
 TOKENS = 8
+CLEAR_TOKENS, CLEAR_MARGIN = 4, 0.4
+"""The first tokens after each prompt win by this margin, so that no device may excuse them as near ties."""
 
 
 @cache
 def recorded() -> dict[str, Any]:
-    """By family: `config`, `tensors`, the greedy `tokens` after PROMPT, and the `margins` by which their logits won."""
+    """By family: `config`, `tensors`, a `prompt`, the greedy `tokens` after it, and the `margins` by which their logits won."""
     return json.loads(FILE.read_bytes())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -87,13 +88,23 @@ def record(class_name: str, settings: dict[str, Any], directory: Path) -> dict[s
     model = model_class.from_pretrained(
         kit.write_checkpoint(directory / "seeded", config, tensors), dtype=torch.float32
     )
+    # The lengths vary, because GPT-2's tokens depend mostly on their positions.
+    prompts = (random.Random(seed).choices(range(3, kit.VOCABULARY), k=21 + seed % 16) for seed in range(5000))
+    clear = next(filter(None, (clear_continuation(model, prompt) for prompt in prompts)))
+    return {"config": config, "tensors": tensors, **clear}
+
+
+def clear_continuation(model: Any, prompt: list[int]) -> dict[str, Any] | None:
+    """The greedy tokens and their margins. None if one of the first is a near tie."""
     tokens, margins = list[int](), list[float]()
     for _ in range(kit.TOKENS):
         with torch.no_grad():
-            best = model(input_ids=torch.tensor([kit.PROMPT + tokens]), use_cache=False).logits[0, -1].topk(2)
+            best = model(input_ids=torch.tensor([prompt + tokens]), use_cache=False).logits[0, -1].topk(2)
         tokens.append(int(best.indices[0]))
         margins.append(round(float(best.values[0] - best.values[1]), 3))
-    return {"config": config, "tensors": tensors, "tokens": tokens, "margins": margins}
+        if min(margins[: kit.CLEAR_TOKENS]) < kit.CLEAR_MARGIN:
+            return None
+    return {"prompt": prompt, "tokens": tokens, "margins": margins}
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ from meshinfer.engine.mlx.cpu import fallbacks
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat, open_model
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.wire.runner_control import NOTICES
-from tests.engine.mlx.makers.checkpoints import PROMPT, TOKENS, recorded, write_checkpoint
+from tests.engine.mlx.makers.checkpoints import CLEAR_TOKENS, TOKENS, recorded, write_checkpoint
 from tests.pipeline.local_pipeline import LocalPipeline, stepper_of
 
 PLATFORM = prepare_process()
@@ -42,9 +42,9 @@ def loaded(directory: Path, start: int = 0, end: int | None = None) -> LoadedSea
     )
 
 
-def greedy_tokens(*seats: LoadedSeat) -> list[int]:
+def greedy_tokens(family: str, *seats: LoadedSeat) -> list[int]:
     pipeline = LocalPipeline([stepper_of(seat) for seat in seats])
-    pipeline.batcher.insert(1, PROMPT)
+    pipeline.batcher.insert(1, recorded()[family]["prompt"])
     while len(pipeline.answers.get(1, ())) < TOKENS:
         pipeline.batcher.advance()
     return pipeline.answers[1]
@@ -60,7 +60,8 @@ def test_a_checkpoint_gives_the_tokens_of_transformers_without_a_fallback(
 ) -> None:
     directory, expected = written(tmp_path, family), recorded()[family]
     for seats in ([loaded(directory)], [loaded(directory, 0, 1), loaded(directory, 1)]):
-        tokens = greedy_tokens(*seats)
+        tokens = greedy_tokens(family, *seats)
+        assert tokens[:CLEAR_TOKENS] == expected["tokens"][:CLEAR_TOKENS]
         same = len(list(takewhile(lambda pair: pair[0] == pair[1], zip(tokens, expected["tokens"], strict=True))))
         assert same == TOKENS or expected["margins"][same] < NEAR_TIE, f"{tokens} instead of {expected['tokens']}"
     assert notices(caplog) == []
@@ -80,7 +81,7 @@ def test_a_conversion_has_no_fallback(family: str, mode: str, tmp_path: Path, ca
     model, config = quantize_model(*open_model(written(tmp_path, family)), group, bits, mode, has_global_scales)
     save_model(tmp_path / mode, model)
     (tmp_path / mode / "config.json").write_text(json.dumps(config), encoding="utf-8")
-    greedy_tokens(loaded(tmp_path / mode))
+    greedy_tokens(family, loaded(tmp_path / mode))
     assert notices(caplog) == []
 
 
@@ -103,7 +104,7 @@ def test_a_fallback_is_logged_once_with_its_shape(tmp_path: Path, caplog: pytest
     experts = model.layers[0].block_sparse_moe.switch_mlp.up_proj
     experts.weight = mx.concatenate([experts.weight, experts.weight], axis=1)[:, :128]
     mx.eval(experts.weight)
-    greedy_tokens(seat)
+    greedy_tokens("granitemoe", seat)
     (notice,) = notices(caplog)
     assert notice.startswith("granitemoe runs slowly")
     assert "AsType of bfloat16 [4, 256, 128]" in notice
