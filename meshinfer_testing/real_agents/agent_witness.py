@@ -33,7 +33,8 @@ NEWS_LOOKS = 2
 KERNEL_SLACK = 0.05
 """Tolerance as a share of the offered memory, because the kernel counts shared library pages for every runner."""
 _INDEX_FILES = 16
-"""The index keeps a connection of two files for each thread that has used it at the same time. An agent has up to five."""
+"""The index keeps a connection of two files for each thread that has used it at the same time. Agents have had five.
+That pool has no limit, so this allows for eight on a busy machine. Raising it hides as many leaked files of the index."""
 
 
 def read_agent(agent: RunningAgent) -> Reading:
