@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import IS_EXACT, MODEL, client, instances
-from tests.e2e.vision_mesh import picture, question_about, reference, smolvlm, vision_mesh
+from tests.e2e.mesh import MODEL, client, instances
+from tests.e2e.vision_mesh import assert_text_of_reference, picture, question_about, smolvlm, vision_mesh
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -37,4 +37,4 @@ def test_a_response_has_the_tokens_of_mlx_vlm_across_a_kill(source: Path, tmp_pa
         (repaired,) = instances(url)
         assert {seat["node_id"] for seat in repaired["seats"]} == {mesh.node_id(holders[1 - lost_seat])}
     assert "red" in "".join(pieces)
-    assert "".join(pieces).strip() == reference(source, file, QUESTION, TOKENS)[0].strip() or not IS_EXACT
+    assert_text_of_reference("".join(pieces), source, file, QUESTION, TOKENS)

@@ -19,8 +19,8 @@ from meshinfer_testing.real_agents.machines import OneMachine
 from meshinfer_testing.small_model import small_model_store
 from tests.api.web.test_images import hand_over
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import IS_EXACT, MODEL, instances
-from tests.e2e.vision_mesh import picture, reference, smolvlm, vision_mesh
+from tests.e2e.mesh import MODEL, instances
+from tests.e2e.vision_mesh import assert_text_of_reference, picture, smolvlm, vision_mesh
 
 QUESTION = "What are three benefits of walking every day?"
 LONG_MS = 120_000
@@ -95,4 +95,5 @@ def test_smolvlm_sees_an_image_from_the_page_and_from_the_terminal(open_page: Ca
         expect(page.get_by_role("article").last.locator(".markdown")).to_contain_text("blue", ignore_case=True)
     assert "red" in shown.lower()
     assert "red" in printed.stdout.lower(), printed.stderr
-    assert shown == printed.stdout.strip() == reference(source, circle, question, 64)[0].strip() or not IS_EXACT
+    for text in (shown, printed.stdout):
+        assert_text_of_reference(text, source, circle, question, 64)
