@@ -282,10 +282,11 @@ def _start(home: Path, environment: Mapping[str, str], earlier_port: int | None 
     if url is None:
         text = _log(home)
         _, found, error_text = text.rpartition(f"\n{_ERROR_PREFIX}")
-        cause = error_text.strip() if found else "".join(text.strip().splitlines()[-1:])
-        raise MeshinferError(
-            f"the agent did not start: {cause}", do=f"`meshinfer config` changes its settings; its log is {log}"
-        )
+        # The traceback of an exception group has a frame around its lines.
+        lines = [*filter(None, (line.strip(" |+-") for line in text.splitlines()))]
+        cause = error_text.strip() if found else "".join(lines[-1:])
+        do = f"`meshinfer config` changes its settings; its log is {log}" if found else f"see its log, {log}"
+        raise MeshinferError(f"the agent did not start: {cause}", do=do)
     return url
 
 

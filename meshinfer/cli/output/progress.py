@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -15,20 +16,20 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.output.terminal import err, printable
 
 if TYPE_CHECKING:
-    from rich.progress import Progress, Task, TaskID
+    from rich.progress import Task
 
     from meshinfer.models import progress as job
 
-_UNCOUNTED = frozenset({"reading", "converting"})
-"""Phases that know their size, but not how far they are."""
 _FIGURES_COLUMNS = 44
 """For `100% of 40.0 GiB, 40.0 MiB/s, 12 min left`, and the gaps."""
 
 
 @contextmanager
 def bars() -> Generator[Callable[[job.Progress], None]]:
-    """Show a progress bar for the present step. Without a terminal, print a line per file."""
+    """Show one rising bar, with the present step's name. Without a terminal, print a line for each kind of step."""
     from rich import progress  # noqa: PLC0415 - most commands start without it
+
+    from meshinfer.models.progress import TransferMeter  # noqa: PLC0415
 
     class Figures(progress.ProgressColumn):
         def render(self, task: progress.Task) -> Text:
@@ -43,29 +44,31 @@ def bars() -> Generator[Callable[[job.Progress], None]]:
         Figures(Column(no_wrap=True)),
         console=err,
     )
-    current: tuple[str, TaskID] | None = None
-    """The current work, and the bar for its kind."""
+    meter, printed = TransferMeter(), ""
+    task = drawn.add_task("", total=None, visible=False)
 
     def show(moment: job.Progress) -> None:
-        nonlocal current
-        total = None if moment.phase in _UNCOUNTED else moment.total_bytes or None
-        if current is None or _kind(current[0]) != _kind(moment.what):
-            if current:
-                drawn.remove_task(current[1])
-            current = (moment.what, drawn.add_task(moment.what, total=total))
-            if not err.can_redraw:
-                err.print(moment.what, soft_wrap=True)
-        elif current[0] != moment.what:
-            current = (moment.what, current[1])
-            drawn.reset(current[1], total=total, description=moment.what)
-        drawn.update(current[1], completed=moment.done_bytes, total=total)
+        nonlocal printed, task
+        if not err.can_redraw and _kind(moment.what) != printed:
+            printed = _kind(moment.what)
+            err.print(moment.what, soft_wrap=True)
+        meter.measure(moment, time.monotonic())
+        # Other steps count from 0 for each file, so they show the finished download, or no figure.
+        counted = moment if moment.phase == "copying" and meter.share is None else meter.progress
+        if not counted.total_bytes and drawn.tasks[0].total:  # a task cannot lose its total
+            drawn.remove_task(task)
+            task = drawn.add_task(moment.what, total=None)
+        drawn.update(
+            task, description=moment.what, completed=counted.done_bytes, total=counted.total_bytes or None, visible=True
+        )
 
     if not err.can_redraw:
         yield show
         return
     with drawn:
         yield show
-        _complete(drawn, current)
+        total = drawn.tasks[0].total or 1  # the last update may not have been shown
+        drawn.update(task, completed=total, total=total)
 
 
 def _figures(task: Task) -> str:
@@ -80,13 +83,6 @@ def _figures(task: Task) -> str:
 def _kind(what: str) -> str:
     """The first word: `verifying` for `verifying model.safetensors`."""
     return what.partition(" ")[0]
-
-
-def _complete(drawn: Progress, part: tuple[str, TaskID] | None) -> None:
-    """Fill the bar of finished work, because its last update may not have been shown."""
-    if part is not None:
-        total = drawn.tasks[drawn.task_ids.index(part[1])].total
-        drawn.update(part[1], completed=total or 1, total=total or 1)
 
 
 def transfer_text(transfer: dict[str, Any]) -> str:
