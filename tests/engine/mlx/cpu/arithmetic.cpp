@@ -49,8 +49,9 @@ struct Products {
     }
   }
 
-  void compare(const std::string& name, const std::vector<float>& found, bool are_rounded) const {
-    const double tolerance = are_rounded ? 2e-4 : 1e-5;  // of inputs that are rounded to 16 bits
+  void compare(const std::string& name, const std::vector<float>& found, bool are_rounded, bool is_k = false) const {
+    // Inputs are rounded to 16 bits. For K-quants, 128 of them share one scale, so their steps are coarser.
+    const double tolerance = is_k ? 2e-4 : are_rounded ? 1.2e-4 : 1e-5;
     double error = 0;
     for (size_t i = 0; i < found.size(); ++i) error = worse(error, std::abs(found[i] - sums[i]) / sizes[i]);
     if (!(error < tolerance)) std::printf("%s: off by %g\n", name.c_str(), error), ++wrong;
@@ -162,7 +163,7 @@ static void test_many(const std::string& name, const Weights& w, const std::vect
     many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + depth), is_narrow);
     for (int panel = 0; panel * N < w.rows; ++panel) many.multiply(w, panel, &out[panel * N], w.rows);
   }
-  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, is_k_quant(w.blocks) || IntegerPanels<16>::are_faster(w));
+  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, IntegerPanels<16>::are_faster(w), is_k_quant(w.blocks));
 }
 
 template <class Weight>
@@ -241,7 +242,7 @@ static void test_blocks(const char* path) {
       for (int m = 0; m < count; ++m) inputs.push_back(&x[(size_t)m * columns]);
       std::vector<float> out((size_t)count * rows);
       multiply({{w, out.data()}}, inputs);
-      Products(inputs, meant, rows).compare("as chosen: " + name, out, true);
+      Products(inputs, meant, rows).compare("as chosen: " + name, out, true, is_k_quant(w.blocks));
       test_many(name, w, meant, x);
       if (is_k_quant(w.blocks)) test_many("interleaved " + name, interleaved, meant, x);
     }
