@@ -40,6 +40,7 @@ from meshinfer.base.threads import parse_python
 REFERENCE = "#/components/schemas/"
 
 # Generated clients name their types after the schemas, so a module that moves keeps its prefix.
+_UNNAMED_FOLDERS = {"admin", "http", "naming", "parameters", "prompting", "security"}
 _RELEASED_PREFIXES = {
     "admin.instances": "control",
     "admin.models": "pulling",
@@ -182,7 +183,8 @@ class Schemas:
             module: determines the prefix of class names, because several protocols have a `ChatBody`.
         """
         module = module.removeprefix("meshinfer.api.")
-        prefix = _RELEASED_PREFIXES.get(module, module.removeprefix("admin.").replace(".", "_")) + "."
+        folder, _, name = module.partition(".")
+        prefix = _RELEASED_PREFIXES.get(module, name if folder in _UNNAMED_FOLDERS else module.replace(".", "_")) + "."
         schema = TypeAdapter(kind).json_schema(
             ref_template=f"{REFERENCE}{prefix}{{model}}", schema_generator=_WithDocstrings
         )

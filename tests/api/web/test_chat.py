@@ -172,7 +172,7 @@ def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any],
         expect(page.get_by_text("there you are")).to_be_visible()
         expect(alert).to_have_count(0)
         page.get_by_label("Options").click()
-        page.get_by_label("Max output tokens").fill("1.5")
+        page.get_by_label("Max output tokens").fill("99999999999")
         page.keyboard.press("Escape")
         _ask(page, "again")
         alert.get_by_role("button", name="Reset the options").click()
