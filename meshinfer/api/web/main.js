@@ -1,14 +1,12 @@
 // The frame of the page: navigation, the state of the connection, and the panel that the address names (#/models).
 // A panel is one module with one component. To add one: write it, and name it in PANELS.
 
-import { Activity } from "./activity.js";
 import { Chat } from "./chat.js";
 import { Connect } from "./connect.js";
 import { ago, bytes, count } from "./format.js";
 import { html, render, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { reconnect, start, useLive } from "./live.js";
-import { Mesh } from "./mesh.js";
 import { Models } from "./models.js";
 import { Problem } from "./problem.js";
 import { SignIn, signInByLink, signOut } from "./sign_in.js";
@@ -16,10 +14,21 @@ import { SignIn, signInByLink, signOut } from "./sign_in.js";
 const PANELS = {
   chat: { label: "Chat", panel: Chat, forClients: true },
   models: { label: "Models", panel: Models },
-  mesh: { label: "Mesh", panel: Mesh },
-  activity: { label: "Activity", panel: Activity },
+  mesh: { label: "Mesh", panel: later(import("./mesh.js"), "Mesh") },
+  activity: { label: "Activity", panel: later(import("./activity.js"), "Activity") },
   connect: { label: "Connect", panel: Connect, forClients: true },
 };
+
+/** A panel whose module the first view does not wait for. */
+function later(loading, name) {
+  let Panel = null;
+  const loaded = loading.then((module) => (Panel = module[name]));
+  return (properties) => {
+    const [, redraw] = useState(false);
+    useEffect(() => void loaded.then(() => redraw(true)), []);
+    return Panel && html`<${Panel} ...${properties} />`;
+  };
+}
 
 function App() {
   const [wanted, id] = useRoute();
