@@ -76,16 +76,16 @@ class Generation:
         client_key_id: str = "",
         context: RequestContext | None = None,
     ) -> None:
-        """`request_id` has 32 hex digits and is also the first session's id. `context` replaces `client_key_id`."""
+        """`request_id` has 32 hex digits and is also the first session's id."""
         self.ask = replace(ask, truncates=True) if ask.may_truncate and settings.truncate_chats else ask
         self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(ask.answers))
         self.concurrent_sessions = min(ask.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
         """The most sessions that run at the same time."""
         self.model: TextSide | None = None
         """Set before the first `TextPiece` is reported."""
-        self.context = context or RequestContext(client_key_id, given=ask.sampling)
-        self.client_key_id: Final = self.context.client_key_id
-        self.progress = RequestProgress(request_id, ask.model_id, trio.current_time(), client_key_id=self.client_key_id)
+        self.context = replace(context or RequestContext(given=ask.sampling), client_key_id=client_key_id)
+        self.client_key_id: Final = client_key_id
+        self.progress = RequestProgress(request_id, ask.model_id, trio.current_time(), client_key_id=client_key_id)
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = settings
         self._random_bits = random_bits

@@ -128,7 +128,6 @@ class InferenceApi:
                 self._backend.registry.last_used[model.model_id] = plain_name(name)
             context = replace(
                 self._shared_context,
-                client_key_id=key_id,
                 client=client_key(request),
                 stores_cache=allows_storing(given, request.headers.getlist("cache-control")),
                 own_settings=model.settings if model else self._shared_context.own_settings,
@@ -142,6 +141,7 @@ class InferenceApi:
                 self._settings,
                 self._metrics,
                 images=self._images,
+                client_key_id=key_id,
                 context=context,
             )
             generation.progress.route = request.url.path
