@@ -83,8 +83,9 @@ class Generation:
         """The most sessions that run at the same time."""
         self.model: TextSide | None = None
         """Set before the first `TextPiece` is reported."""
-        self.context = replace(context or RequestContext(given=ask.sampling), client_key_id=client_key_id)
+        self.context = context or RequestContext(given=ask.sampling)
         self.client_key_id: Final = client_key_id
+        """See `Preparation.client_key_id`."""
         self.progress = RequestProgress(request_id, ask.model_id, trio.current_time(), client_key_id=client_key_id)
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = settings
@@ -215,6 +216,7 @@ class Generation:
             self.ask,
             images,
             self.context,
+            client_key_id=self.client_key_id,
             backend=self._backend,
             library=self._library,
             settings=self._settings,

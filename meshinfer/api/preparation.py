@@ -56,8 +56,6 @@ _SESSIONS_PER_TURN = 128
 class RequestContext:
     """What a request has besides its input."""
 
-    client_key_id: str = ""
-    """The authenticated caller, and so the salt of the prefix cache. Empty: the owner."""
     client: str = ""
     """See `GenerateRequest.client`."""
     stores_cache: bool = True
@@ -106,6 +104,8 @@ class Preparation:
     backend: Backend
     settings: Settings
     context: RequestContext
+    client_key_id: str
+    """The authenticated caller, and so the salt of the prefix cache. Empty: the owner."""
     request: GenerationInput
     sent_messages: tuple[Mapping[str, Any], ...]
     """As the client has sent them, so without an own model's system prompt and examples."""
@@ -123,6 +123,7 @@ class Preparation:
         images: LaidOutImages,
         context: RequestContext,
         *,
+        client_key_id: str,
         backend: Backend,
         library: TextLibrary,
         settings: Settings,
@@ -139,6 +140,7 @@ class Preparation:
             backend,
             settings,
             context,
+            client_key_id,
             completed,
             sent_messages=tuple(without_billing_lines(request.messages)),
             example_count=sum(role != "system" for role, _ in own.messages),
@@ -178,7 +180,7 @@ class Preparation:
             return TokenisedInput(self.request, self.request, (Prompt((0,)),), error.tokens)
 
     def _tokenise(self) -> TokenisedInput:
-        request, dated, key_id = self.request, self._dated(), self.context.client_key_id
+        request, dated, key_id = self.request, self._dated(), self.client_key_id
         # Tools that the client has withdrawn stay in the prompt, for a cache hit, if they leave room for the response.
         if tools := self.context.recent_prompts.withdrawn_tools(replace(request, messages=self.sent_messages), key_id):
             room = prompt_budget(self.usable_tokens, self.usable_tokens, request.max_new_tokens)
@@ -194,7 +196,7 @@ class Preparation:
         if not (self.model.prints_date and request.messages):
             return request
         stores = context.stores_cache and not request.only_counted
-        start = context.dates.start_of(self.sent_messages, context.client_key_id, stores=stores)
+        start = context.dates.start_of(self.sent_messages, self.client_key_id, stores=stores)
         return replace(request, template_arguments={TEMPLATE_TIME: start.isoformat(), **request.template_arguments})
 
     def _prompts(self, turn: GenerationInput) -> tuple[Prompt, ...]:
@@ -204,7 +206,7 @@ class Preparation:
         window = _reserved_tokens(request, self.settings) if request.context_tokens else usable
         budget = prompt_budget(usable, window, request.max_new_tokens) if request.truncates else None
         most_tokens = MOST_COUNTED_TOKENS if request.only_counted else usable - 1
-        salt = self.context.client_key_id if self.context.stores_cache else None
+        salt = self.client_key_id if self.context.stores_cache else None
         vocab_size = self.card.vocab_size
         return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, budget, self.images, salt)
 
@@ -253,7 +255,7 @@ class Preparation:
             return []
         explain = partial(context.recent_prompts.explain, stores=context.stores_cache)
         explanation = await trio.to_thread.run_sync(
-            explain, request, first.token_ids, first.dropped_messages, context.client_key_id, abandon_on_cancel=True
+            explain, request, first.token_ids, first.dropped_messages, self.client_key_id, abandon_on_cancel=True
         )
         if explanation:
             log.info("%s: %s", request.model_id, explanation)
@@ -310,7 +312,7 @@ class Preparation:
             shares_caches=request.exact_prompt is None or request.exact_prompt.uses_mesh,
             guesses=request.exact_prompt is None or request.exact_prompt.guesses,
             client=self.context.client,
-            cache_salt=self.context.client_key_id,
+            cache_salt=self.client_key_id,
             outline=prompt.outline,
             stores_cache=self.context.stores_cache,
             images=prompt.images,
