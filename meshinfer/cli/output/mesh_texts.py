@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -145,7 +146,9 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
     stages: dict[tuple[int, int], list[str]] = {}
     for seat in preview["seats"]:
         stages.setdefault((seat["start"], seat["end"]), []).append(name_of(seat["node_id"], nodes))
-    return " → ".join(f"{' + '.join(names)} {start}–{end - 1}" for (start, end), names in stages.items())
+    # After a failover, one node may run several stages in a row.
+    runs = ((names, [*layers]) for names, layers in groupby(stages, key=stages.__getitem__))
+    return " → ".join(f"{' + '.join(names)} {layers[0][0]}–{layers[-1][1] - 1}" for names, layers in runs)
 
 
 def going_on(failover: Any) -> str:
