@@ -77,7 +77,7 @@ def _differs_by_design(settings: dict[str, Any], body: dict[str, Any]) -> tuple[
     """The parts of an outcome that may differ."""
     messages, template = body.get("messages", [{}]), settings["template"]
     has_calls = any("tool_calls" in each for each in messages)
-    if has_calls and ".Tools" in template and "tools" not in body:  # the conversation may keep its earlier tools
+    if has_calls and "tools" not in body:  # it may keep its earlier tools, with a grammar that forbids calls
         return "prompt", "prompt tokens", "tokens", "text", "end"
     precedes_examples = settings["messages"] and messages[0].get("role") == "system"
     thinks_otherwise = "template" in body and (".Thinking" in body["template"]) != (".Thinking" in template)
