@@ -70,7 +70,7 @@ class SharedWork(Generic[K]):
         job.error = NodeLeaving("this node is leaving", do="try again at another node")
         try:
             job.value, job.error = await work(), None
-        except Exception as error:
+        except Exception as error:  # waiters get it; in a system task it would end the agent
             job.error = error
             if not (job.waiters or isinstance(error, MeshinferError)):
                 log.exception("the preparation for a cancelled request failed")

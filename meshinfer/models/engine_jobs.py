@@ -102,7 +102,7 @@ class DerivedFromGguf:
     notes: tuple[str, ...]
     """Sentences for the user."""
     template_notes: tuple[str, ...] = ()
-    """Those of them that say that the file has no chat template."""
+    """The notes on a missing chat template, which are also in `notes`."""
 
 
 def derive_from_gguf(files: Sequence[Path], directory: Path, watch: ProgressObserver) -> DerivedFromGguf:

@@ -49,7 +49,7 @@ class PartialModel:
     reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
     """The intact files of that version by name, with their SHA-256."""
     template_notes: list[str] = field(default_factory=list[str], compare=False, kw_only=True)
-    """Those of `notes` which say that a GGUF file has no chat template. They go if another source has one."""
+    """The notes on a GGUF file's missing chat template. They are removed from `notes` if another source has one."""
     notes: list[str] = field(default_factory=list[str], compare=False)
     """Messages about the model for the user. Sources add them."""
     mesh_extras: Collection[str] = ()

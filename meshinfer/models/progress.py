@@ -112,7 +112,7 @@ def read_chunks(
 class TransferMeter:
     """Joins the steps of one job into a progress that only rises, and measures the rate of its download.
 
-    Each step counts its own bytes from 0. Those of the download are kept while later steps verify and index the files.
+    Each step counts its own bytes from 0. The meter keeps the download's count while later steps verify and index.
     """
 
     def __init__(self) -> None:

@@ -83,7 +83,7 @@ class TextSide:
         Raises:
             BadInput: its template does not compile.
         """
-        raise NotImplementedError
+        raise NotImplementedError  # each subclass has its own
 
     def delegated(self, name: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
         """Call a method for a `DelegatedText`."""

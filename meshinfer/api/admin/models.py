@@ -318,7 +318,7 @@ async def delete_model(backend: Backend, model_id: ModelId) -> list[RemainingCop
 
 
 def pull_json(pull: Pull) -> dict[str, Any]:
-    """A pull, with the bytes of its download and those of its current step."""
+    """A pull's state. The download and the current step each have their own byte counts."""
     return {
         "model_id": pull.model_id,
         "step": pull.progress.what,

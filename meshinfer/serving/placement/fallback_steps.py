@@ -19,7 +19,7 @@ def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
 
 
 def in_8_bits(asks: Sequence[Place]) -> list[Place]:
-    """Those of `asks` that leave the KV format open, each with the permission to use 8 bits."""
+    """The requests without a fixed KV format, changed to allow an 8-bit KV cache."""
     return _permitted(asks, permit_8_bits)
 
 
