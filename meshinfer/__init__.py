@@ -11,7 +11,7 @@ from importlib import import_module
 from meshinfer.renamed_imports import install
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 install()
 
