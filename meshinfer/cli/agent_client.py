@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, overload
 from urllib.parse import unquote, urlsplit
 
 from meshinfer.base.errors import (
@@ -33,6 +33,15 @@ from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
 
 if TYPE_CHECKING:
     import httpx
+
+    from meshinfer.api.admin.schemas import (
+        InstanceAnswer,
+        InstancesAnswer,
+        LossesAnswer,
+        Nodes,
+        PreviewsAnswer,
+        TopologyAnswer,
+    )
 
 # ruff: noqa: PLC0415
 
@@ -138,6 +147,18 @@ def _verification(url: str) -> ssl.SSLContext:
         raise BadInput(f"the trusted certificates cannot be read ({error})", do="correct SSL_CERT_FILE") from error
 
 
+@overload
+def get(url: str, api_key: str, path: Literal["/node_id"]) -> str: ...
+@overload
+def get(url: str, api_key: str, path: Literal["/topology"]) -> TopologyAnswer: ...
+@overload
+def get(url: str, api_key: str, path: Literal["/topology/losses"]) -> LossesAnswer: ...
+@overload
+def get(url: str, api_key: str, path: Literal["/instance"]) -> InstancesAnswer: ...
+@overload
+def get(url: str, api_key: str, path: Literal["/instance/previews"], params: dict[str, Any]) -> PreviewsAnswer: ...
+@overload
+def get(url: str, api_key: str, path: str, params: dict[str, Any] | None = None) -> Any: ...
 def get(url: str, api_key: str, path: str, params: dict[str, Any] | None = None) -> Any:
     """Send `GET path` and return the JSON of the response.
 
@@ -361,7 +382,7 @@ def _is_unknown_name(error: BaseException | None) -> bool:
     return error is not None
 
 
-def visible_nodes(url: str, api_key: str) -> dict[str, Any]:
+def visible_nodes(url: str, api_key: str) -> Nodes:
     """The nodes of the mesh, for a command that also works without them. A client's key sees none."""
     with suppress(MeshinferError):
         return get(url, api_key, "/topology")["nodes"]
@@ -374,13 +395,13 @@ def own_node_ids(api: str, api_key: str) -> set[str]:
     return {here, *(node_id for node_id, node in nodes.items() if node.get("main_node_id") == here)}
 
 
-def instances_of(url: str, api_key: str, model: str) -> list[Any]:
+def instances_of(url: str, api_key: str, model: str) -> list[InstanceAnswer]:
     """The instances of a model that are not broken."""
     found = get(url, api_key, "/instance")["instances"]
     return [each for each in found if each["model_id"] == model and each["state"] != "broken"]
 
 
-def instances_here(api: str, api_key: str, model: str) -> list[dict[str, Any]]:
+def instances_here(api: str, api_key: str, model: str) -> list[InstanceAnswer]:
     """The model's instances of which the agent's machine has a seat."""
     here = own_node_ids(api, api_key)
     instances = (each for each in get(api, api_key, "/instance")["instances"] if each["model_id"] == model)

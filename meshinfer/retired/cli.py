@@ -11,6 +11,7 @@ from meshinfer.cli.commands.load import saved_placement
 from meshinfer.cli.configuration.settings import parse_item
 from meshinfer.cli.options import reads
 
+JsonObject = dict[str, Any]
 web_origin = reads(partial(parse_item, "allow_origins"), "ORIGIN")
 host_name = reads(partial(parse_item, "allow_hosts"), "NAME")
 

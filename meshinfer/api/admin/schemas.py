@@ -1,4 +1,4 @@
-"""Response bodies of the control endpoints, as types for the OpenAPI document. Tests compare them with real responses."""
+"""Response bodies of the control endpoints, as types for OpenAPI and the CLI. Tests compare them with real responses."""
 
 from __future__ import annotations
 
@@ -7,23 +7,26 @@ from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
+from meshinfer.api.admin.plan_schemas import (
+    DeclinedNode,
+    DownloadAnswer,
+    FailoverAnswer,
+    LayersAnswer,
+    PlacementAnswer,
+    PreviewAnswer,
+    RemarkAnswer,
+)
 from meshinfer.api.backend import ModelEntry, RunnerEntry
 from meshinfer.api.errors import OpenAiDetails
 from meshinfer.models.catalogue import KnownModel
 from meshinfer.models.progress import PullPhase
-from meshinfer.planning.plan import Failover
-from meshinfer.planning.reports.slow_nodes import NodeRemark
-from meshinfer.topology.placement import Placement
 from meshinfer.wire.interruptions import AbsentNode, FailoverStep
 
 
-class SeatAnswer(TypedDict):
+class SeatAnswer(LayersAnswer):
     """The layers `[start, end)` on one node. Only a live node's seat has more than a state. `runs_on` names its engine and devices."""
 
     seat_index: int
-    node_id: str
-    start: int
-    end: int
     engine: NotRequired[str]
     runs_on: NotRequired[str]
     state: str
@@ -68,7 +71,8 @@ class InstanceAnswer(TypedDict):
     error_reason: NotRequired[str]
     error_node_id: NotRequired[str | None]
     seats: list[SeatAnswer]
-    placement: Placement
+    placement: PlacementAnswer
+    outlived: NotRequired[list[dict[str, Any]]]
     speculation: NotRequired[SpeculationAnswer]
 
 
@@ -103,7 +107,7 @@ class InstancesAnswer(TypedDict):
 
 
 class LatestPlacements(TypedDict):
-    placements: list[Placement]
+    placements: list[PlacementAnswer]
 
 
 class DeletedInstance(TypedDict):
@@ -121,11 +125,53 @@ class ForgottenLoad(TypedDict):
     forgotten: bool
 
 
+class LinkAnswer(TypedDict):
+    """A link from one node to another. `latency_us` is one way; `channel_rtt_us` is the round trip of activations."""
+
+    latency_us: float
+    bandwidth_gbps: float | None
+    channel_rtt_us: NotRequired[float | None]
+    loss: NotRequired[float]
+    estimated: NotRequired[bool]
+    degraded: NotRequired[bool]
+    blocked: NotRequired[bool]
+    relay: NotRequired[str | None]
+
+
+class NodeAnswer(TypedDict):
+    """A node's card. `memory_bytes` is what it offers to the mesh."""
+
+    name: str
+    version: str
+    platform: str
+    accelerator: str
+    addresses: list[str]
+    memory_bytes: int
+    memory_free_bytes: int
+    load: float
+    links: dict[str, LinkAnswer]
+    leaving: bool
+    paused: NotRequired[bool]
+    warning: NotRequired[str]
+    main_node_id: NotRequired[str | None]
+    extras: NotRequired[list[str]]
+    engines: NotRequired[list[str]]
+    pinned: NotRequired[list[str]]
+    devices: NotRequired[list[dict[str, Any]]]
+    device_faults: NotRequired[list[str]]
+    disk_use: NotRequired[dict[str, int] | None]
+    transfers: NotRequired[list[dict[str, Any]]]
+
+
+Nodes = dict[str, NodeAnswer]
+"""By id."""
+
+
 class TopologyAnswer(TypedDict):
     """`nodes` has the card of each live node by its id, with its links to others."""
 
     digest: str
-    nodes: dict[str, dict[str, Any]]
+    nodes: Nodes
 
 
 class StateAnswer(TypedDict):
@@ -145,7 +191,7 @@ class LostModels(TypedDict):
 class LossesAnswer(TypedDict):
     losses: dict[str, LostModels]
     lost_layers: dict[str, list[tuple[int, int]]]
-    failovers: list[Failover]
+    failovers: list[FailoverAnswer]
 
 
 class SharedPrefillPreview(TypedDict):
@@ -158,24 +204,24 @@ class SharedPrefillPreview(TypedDict):
 
 
 class PreviewsAnswer(TypedDict):
-    """A preview's `error` is null if the placement is possible, and gives the reason otherwise."""
+    """`previews` has the plans, best first, and then the refusals."""
 
-    previews: list[dict[str, Any]]
-    declined: list[dict[str, Any]]
+    previews: list[PreviewAnswer]
+    declined: list[DeclinedNode]
     losses: dict[str, LostModels]
-    disk_failovers: NotRequired[list[Failover]]
-    download: dict[str, Any] | None
+    disk_failovers: NotRequired[list[FailoverAnswer]]
+    download: DownloadAnswer | None
     evicts: NotRequired[list[str]]
     workload: NotRequired[Literal["requested", "recent", "default"]]
     load_seconds: NotRequired[float | None]
     shared_prefill: NotRequired[SharedPrefillPreview | None]
-    remarks: NotRequired[list[NodeRemark]]
+    remarks: NotRequired[list[RemarkAnswer]]
 
 
 class RemarksAnswer(TypedDict):
     """`remarks` has, by instance, why nodes have no layers of it or compute them slowly."""
 
-    remarks: dict[str, list[NodeRemark]]
+    remarks: dict[str, list[RemarkAnswer]]
 
 
 class ModelModalities(TypedDict):

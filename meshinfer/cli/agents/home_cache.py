@@ -12,12 +12,13 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.system.host import host_name
 
 if TYPE_CHECKING:
+    from meshinfer.api.admin.cache import CacheAnswer
     from meshinfer.caches.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 
-def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> dict[str, Any]:
+def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> CacheAnswer:
     """Clear a model, or `ALL_MODELS`, in a home without an agent. `on_mesh`: other nodes follow at its next start."""
 
     def clear_there(privacy: CachePrivacy) -> None:
@@ -31,7 +32,7 @@ def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> dict[st
 
 def cache_in_home(
     home: Path | None, change: Callable[[CachePrivacy], None] = lambda _: None, *, has_cleared: bool = False
-) -> dict[str, Any]:
+) -> CacheAnswer:
     """What an agent of this home would answer after `change`, without the other nodes."""
     from meshinfer.caches.privacy import CachePrivacy, report_json
     from meshinfer.caches.store import BlockStore, cache_directory
@@ -40,7 +41,11 @@ def cache_in_home(
     with closing(BlockStore(cache_directory(settings.home))) as blocks:
         privacy = CachePrivacy(blocks, settings.home, settings.cache_limits)
         change(privacy)
-        node = {"node_id": "", "name": own_node_name(home), **report_json(privacy.report(), has_cleared=has_cleared)}
+        node: Any = {
+            "node_id": "",
+            "name": own_node_name(home),
+            **report_json(privacy.report(), has_cleared=has_cleared),
+        }
     return {"mesh_enabled": not privacy.rules.is_off, "nodes": [node], "unreached": [], "replicas": []}
 
 

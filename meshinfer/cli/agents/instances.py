@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused
 from meshinfer.cli.agent_client import get, given, instances_of, post
@@ -13,11 +13,16 @@ from meshinfer.cli.output.mesh_texts import name_of
 from meshinfer.cli.output.progress import loading_text, waiting_text
 from meshinfer.cli.output.terminal import printable
 
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer, PreviewAnswer
+    from meshinfer.api.admin.schemas import InstanceAnswer
+
 _POLL_SECONDS = 0.3
 _GOSSIP_SECONDS = 3.0
 """Nodes learn 1 to 2 s late that a response has ended. A command right after `meshinfer chat` should not fail because of that."""
 
-Instance = dict[str, Any]
+Wish = dict[str, Any]
+"""The body of POST /instance."""
 
 
 class Loader:
@@ -35,7 +40,9 @@ class Loader:
         previews = get(*self._agent, "/instance/previews", params)["previews"]
         return (previews[0]["placement"] or {}).get("activations", "exact")
 
-    def ready(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> Instance:
+    def ready(
+        self, wish: Wish, suits: Callable[[PlacementAnswer], bool], tell: Callable[[str], None]
+    ) -> InstanceAnswer:
         """A suitable instance, loaded. If another one is running and idle, it is replaced.
 
         If a node is lost meanwhile, the model is placed again, for as long as responses would wait for that node.
@@ -57,7 +64,7 @@ class Loader:
             instance_id = ""
             time.sleep(_GOSSIP_SECONDS)
 
-    def _place(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> str:
+    def _place(self, wish: Wish, suits: Callable[[PlacementAnswer], bool], tell: Callable[[str], None]) -> str:
         """The id of a suitable instance, which may still be loading."""
         running = instances_of(*self._agent, self._model)
         if self._remembers:
@@ -79,7 +86,7 @@ class Loader:
         tell(f"placing {self._model} …")
         return post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)["instance_id"]
 
-    def nodes_of(self, instance: Instance) -> str:
+    def nodes_of(self, instance: InstanceAnswer) -> str:
         """The names of its nodes, for people."""
         nodes = get(*self._agent, "/topology")["nodes"]
         *others, last = dict.fromkeys(name_of(seat["node_id"], nodes) for seat in instance["seats"])
@@ -88,7 +95,7 @@ class Loader:
 
 def wait_ready(
     url: str, api_key: str, instance_id: str, tell: Callable[[str], None], seconds: float = math.inf
-) -> Instance:
+) -> InstanceAnswer:
     """The instance, once it is loaded. Raises MeshinferError if that fails, or takes more than `seconds`."""
     deadline = time.monotonic() + seconds
     while (instance := get(url, api_key, f"/instance/{instance_id}"))["state"] != "ready":
@@ -103,28 +110,28 @@ def wait_ready(
     return instance
 
 
-def is_answering(instance: Instance) -> bool:
+def is_answering(instance: InstanceAnswer) -> bool:
     """Whether an instance has running requests."""
     return any(seat.get("sessions") for seat in instance["seats"])
 
 
-def is_embedder(placed: Any) -> bool:
+def is_embedder(placed: InstanceAnswer | PreviewAnswer) -> bool:
     """Whether an instance or a preview is that of an embedding model or reranker. These have no KV cache."""
     return bool((placed.get("placement") or {}).get("embedder"))
 
 
-def cache_tokens(placement: Any) -> int:
+def cache_tokens(placement: PlacementAnswer) -> int:
     """The size of a placement's KV cache, which its conversations share."""
     return placement["context_tokens"] * placement["concurrency"]
 
 
-def has_cache_for(placement: Any, context: int | None, concurrency: int | None) -> bool:
+def has_cache_for(placement: PlacementAnswer, context: int | None, concurrency: int | None) -> bool:
     """Whether a placement holds this many conversations of this length without growing."""
     count = concurrency or 1
     return placement["concurrency"] >= count and cache_tokens(placement) >= (context or 1) * count
 
 
-def has_format(placement: Any, kv_cache: str | None) -> bool:
+def has_format(placement: PlacementAnswer, kv_cache: str | None) -> bool:
     """Whether a placement has the KV format that a user has chosen."""
     return kv_cache in {None, "auto", placement.get("kv_cache")} or placement.get("embedder", False)
 
@@ -134,13 +141,13 @@ def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> dict[str
     return given(engine=None if engine == "auto" else engine, experts_on_disk=experts_on_disk or None)
 
 
-def has_engine(placement: Any, wishes: dict[str, Any]) -> bool:
+def has_engine(placement: PlacementAnswer, wishes: dict[str, Any]) -> bool:
     """Whether a placement follows these `engine_wishes`, also in its later epochs."""
     has_disk = "experts_on_disk" not in wishes or placement.get("allows_disk_experts", False)
     return has_disk and wishes.get("engine") in {None, placement.get("forced_engine")}
 
 
-def kv_cache_note(placement: Any, kv_cache: str | None) -> str:
+def kv_cache_note(placement: PlacementAnswer, kv_cache: str | None) -> str:
     """What to tell a user who has chosen `kv_cache`, if the placement has 8 bits unasked or lacks that format; else ""."""
     if not has_format(placement, kv_cache):
         return f"Its KV cache is not {kv_cache}: a node with an earlier release of meshinfer has placed it."
@@ -149,14 +156,14 @@ def kv_cache_note(placement: Any, kv_cache: str | None) -> str:
     return ""
 
 
-def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
+def _met_by(wish: dict[str, Any], running: PlacementAnswer) -> dict[str, Any]:
     """`wish`, completed so that the agent returns the running placement instead of adding one."""
     if "placement" in wish:
         return wish
     return {**wish, "context": running["context_tokens"], "concurrency": running["concurrency"]}
 
 
-def is_same_placement(placement: Any, wanted: Any) -> bool:
+def is_same_placement(placement: PlacementAnswer, wanted: Any) -> bool:
     """Whether a running placement has all that `wanted` names, except its id."""
     usual = {"activations": "exact", "kv_cache": ""}  # not in placements of earlier releases
     running = {**usual, **placement}

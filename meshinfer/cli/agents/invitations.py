@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from rich.text import Text
 
@@ -18,10 +18,13 @@ from meshinfer.cli.output.word_wrap import padded
 from meshinfer.system.network.wsl import WSL_NAT, is_behind_wsl_nat
 from meshinfer.transport.home_lock import api_of, last_port
 
+if TYPE_CHECKING:
+    from meshinfer.api.admin.schemas import NodeAnswer
+
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 
-def _own_node(home: Path) -> Any:
+def _own_node(home: Path) -> NodeAnswer | None:
     """The running agent's entry in `/topology`; None if no agent answers."""
     from meshinfer.cli.agents.background import api_key_of
 

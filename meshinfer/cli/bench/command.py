@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
@@ -29,10 +29,11 @@ from meshinfer.cli.output.terminal import err, out, print_json
 from meshinfer.system.signals import terminate_as_interrupt
 
 if TYPE_CHECKING:
-    from meshinfer.cli.bench.placing import Placement, Workbench
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
+    from meshinfer.cli.bench.placing import Workbench
     from meshinfer.cli.bench.report import Compared, Report
 
-    _Setup = AbstractContextManager[tuple[Workbench, list[Placement | None]]]
+    _Setup = AbstractContextManager[tuple[Workbench, list[PlacementAnswer | None]]]
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -148,7 +149,7 @@ def bench(
     names = compare or ((placement,) if placement else ())
     sides = [read_side(name) for name in names]
     if placement and isinstance(sides[0], Report):
-        sides = [sides[0].placement]  # where that run was measured
+        sides = [cast("PlacementAnswer", sides[0].placement)]  # where that run was measured
     saved = [side for side in sides if isinstance(side, Report)]
     if len(saved) < max(1, len(sides)):
         if not points:
@@ -210,10 +211,10 @@ def _model_of(told: Sequence[str | None], names: Sequence[str]) -> str:
 @contextmanager
 def _workbench(
     model: str,
-    wanted: Sequence[Placement | str | None],
+    wanted: Sequence[PlacementAnswer | str | None],
     where: tuple[str | None, Path | None, str],
     engines: dict[str, Any],
-) -> Generator[tuple[Workbench, list[Placement | None]]]:
+) -> Generator[tuple[Workbench, list[PlacementAnswer | None]]]:
     """Find or start an agent, and look up the placements that are wanted by id."""
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.placing import placement_named, workbench

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, PeerLost
@@ -20,11 +20,15 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.figures import Figures, MeasuredAnswer, figures_of, summarise
-from meshinfer.cli.bench.placing import Need, Placement, Workbench
+from meshinfer.cli.bench.placing import Need, Workbench
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import FORMAT, Measured, NodeMemory, Report
 from meshinfer.cli.bench.requests import ask_at_once
 from meshinfer.cli.output.terminal import err, printable
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer, PredictionAnswer
+    from meshinfer.api.admin.schemas import InstanceAnswer
 
 WARM_UP_TOKENS = 8
 """Number of tokens in a warm-up response: enough to compile kernels and to allocate buffers."""
@@ -40,7 +44,7 @@ class _Side:
 
     name: str
     """`A` or `B` when two are compared."""
-    placement: Placement | None
+    placement: PlacementAnswer | None
     """None: any placement that is large enough."""
     runs: dict[Point, list[Figures]] = field(default_factory=dict[Point, list[Figures]])
     predictions: dict[Point, tuple[dict[str, float], bool]] = field(
@@ -66,7 +70,7 @@ class Measurement:
     _warm: set[Point] = field(default_factory=set[Point])
     """Points that it has run."""
 
-    def of(self, placements: Sequence[Placement | None]) -> list[Report]:
+    def of(self, placements: Sequence[PlacementAnswer | None]) -> list[Report]:
         """One report for each placement; None means any that is large enough.
 
         Raises:
@@ -125,7 +129,7 @@ class Measurement:
         if turn == self.repeats - 1:
             side.memory = self._memory(instance, grown_at)
 
-    def _run(self, instance: Any, point: Point, side: _Side, *names: str | int) -> list[MeasuredAnswer]:
+    def _run(self, instance: InstanceAnswer, point: Point, side: _Side, *names: str | int) -> list[MeasuredAnswer]:
         agent = self.bench.agent
         seed = secrets.randbits(32) if side.uses_mesh else self.seed  # a repeated prompt would hit the prefix cache
         seeds = [seed_of(seed, point.label, side.name, *names, request) for request in range(point.concurrency)]
@@ -139,7 +143,7 @@ class Measurement:
             )
         return answers
 
-    def _memory(self, instance: Any, grown_at: float) -> tuple[NodeMemory, ...]:
+    def _memory(self, instance: InstanceAnswer, grown_at: float) -> tuple[NodeMemory, ...]:
         """Peak memory of each node. Memory grew last at `grown_at`: waits until the queried agent has figures from after that."""
         agent = self.bench.agent
         nodes = get(agent.url, agent.api_key, "/topology")["nodes"]
@@ -169,7 +173,7 @@ class Measurement:
             measured_at=datetime.now(UTC).isoformat(timespec="seconds"),
             model_id=self.bench.model,
             placement_id=side.placement["placement_id"],
-            placement=side.placement,
+            placement=dict(side.placement),
             repeats=self.repeats,
             seed=self.seed,
             nodes=side.memory,
@@ -187,7 +191,7 @@ class Measurement:
         )
 
 
-def _identity(instance: Any) -> tuple[str, int, str]:
+def _identity(instance: InstanceAnswer) -> tuple[str, int, str]:
     return instance["instance_id"], instance["epoch"], instance["placement"]["placement_id"]
 
 
@@ -200,7 +204,7 @@ def seed_of(seed: int, *names: str | int) -> int:
     return int(digest_hex(str(seed).encode(), *(str(name).encode() for name in names), length_bytes=8), 16) >> 1
 
 
-def predicted(agent: Agent, placement: Placement, point: Point) -> tuple[dict[str, float], bool]:
+def predicted(agent: Agent, placement: PlacementAnswer, point: Point) -> tuple[dict[str, float], bool]:
     """The predicted figures, and whether they use only measured speeds and links. Empty if there is no prediction."""
     layers: dict[str, int] = {}
     for seat in placement["seats"]:
@@ -218,17 +222,17 @@ def predicted(agent: Agent, placement: Placement, point: Point) -> tuple[dict[st
         "activations": placement.get("activations", "exact"),
     }
     for preview in get(agent.url, agent.api_key, "/instance/previews", query)["previews"]:
-        candidate = preview.get("placement")
-        if preview.get("prediction") and candidate and _seats(candidate) == _seats(placement):
-            return predicted_figures(preview["prediction"], point), preview["prediction"]["is_measured"]
+        candidate, prediction = preview.get("placement"), preview.get("prediction")
+        if prediction and candidate and _seats(candidate) == _seats(placement):
+            return predicted_figures(prediction, point), prediction["is_measured"]
     return {}, False
 
 
-def _seats(placement: Placement) -> list[tuple[Any, ...]]:
+def _seats(placement: PlacementAnswer) -> list[tuple[Any, ...]]:
     return [tuple(seat.get(key) for key in _SEAT) for seat in placement["seats"]]
 
 
-def predicted_figures(prediction: dict[str, Any], point: Point) -> dict[str, float]:
+def predicted_figures(prediction: PredictionAnswer, point: Point) -> dict[str, float]:
     """A planner's prediction in the metrics of a run. With concurrent prefills, no time to first token
     is predicted.
     """

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.cli.agent_client import delete, get, instances_of, post
@@ -22,6 +22,10 @@ from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
 from meshinfer.cli.output.terminal import err
 
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
+    from meshinfer.api.admin.schemas import InstanceAnswer
+
 LOAD_SECONDS = 1800.0
 """Time limit for fetching a model from other nodes and loading it."""
 REPORT_SECONDS = 7.0
@@ -29,9 +33,6 @@ REPORT_SECONDS = 7.0
 _POLL_SECONDS = 0.2
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """A placement's id, or its beginning."""
-
-Placement = dict[str, Any]
-"""The JSON of a placement, as in previews and in `POST /instance`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class Need:
     def of(cls, points: tuple[Point, ...]) -> Need:
         return cls(max(each.context_tokens for each in points), max(each.concurrency for each in points))
 
-    def check(self, placement: Placement) -> None:
+    def check(self, placement: PlacementAnswer) -> None:
         """Raises BadInput where `placement` reserves less than this."""
         if not self.is_met_by(placement):
             raise BadInput(
@@ -55,7 +56,7 @@ class Need:
                 do=f"plan it with --context {self.context_tokens} --concurrency {self.concurrency}",
             )
 
-    def is_met_by(self, placement: Placement) -> bool:
+    def is_met_by(self, placement: PlacementAnswer) -> bool:
         return placement["context_tokens"] >= self.context_tokens and placement["concurrency"] >= self.concurrency
 
 
@@ -66,14 +67,14 @@ class Workbench:
     agent: Agent
     model: str
     tell: Callable[[str], None]
-    _before: list[Placement] = field(default_factory=list[Placement])
+    _before: list[PlacementAnswer] = field(default_factory=list)
     """Placements that were replaced for the measurement."""
     _placed: bool = False
     """Whether the running instance was placed for the measurement."""
     engines: dict[str, Any] = field(default_factory=dict[str, Any], kw_only=True)
     """The user's `engine_wishes`."""
 
-    def ready(self, need: Need, placement: Placement | None) -> Any:
+    def ready(self, need: Need, placement: PlacementAnswer | None) -> InstanceAnswer:
         """The only instance of the model besides extra ones, ready: as `placement` says, or any that meets `need`.
 
         Raises:
@@ -116,7 +117,7 @@ class Workbench:
         except MeshinferError as error:
             err.print(f"Could not restore the previous placements: {error}", style="yellow", soft_wrap=True)
 
-    def _instances(self) -> list[Any]:
+    def _instances(self) -> list[InstanceAnswer]:
         found = get(self.agent.url, self.agent.api_key, "/instance")["instances"]
         return [each for each in found if each["model_id"] == self.model]
 
@@ -132,7 +133,7 @@ class Workbench:
             time.sleep(_POLL_SECONDS)
 
 
-def _suits(running: Placement, need: Need, wanted: Placement | None, engines: dict[str, Any]) -> bool:
+def _suits(running: PlacementAnswer, need: Need, wanted: PlacementAnswer | None, engines: dict[str, Any]) -> bool:
     if wanted is not None:
         return is_same_placement(running, wanted)
     return need.is_met_by(running) and has_engine(running, engines)
@@ -154,7 +155,7 @@ def is_placement_id(text: str) -> bool:
     return _ID.fullmatch(text) is not None
 
 
-def read_side(text: str) -> Report | Placement | str:
+def read_side(text: str) -> Report | PlacementAnswer | str:
     """The saved run or placement in the file `text`, or `text` itself if it is an id.
 
     Raises:
@@ -174,7 +175,7 @@ def read_side(text: str) -> Report | Placement | str:
     )
 
 
-def _placement_in(value: Any, named: str) -> Placement:
+def _placement_in(value: Any, named: str) -> PlacementAnswer:
     """A placement by itself, that of a preview, or the best one of a saved plan."""
     if isinstance(value, dict):
         for preview in value.get("previews") or ():
@@ -182,14 +183,14 @@ def _placement_in(value: Any, named: str) -> Placement:
                 return preview["placement"]
         placement = value.get("placement", value)
         if isinstance(placement, dict) and {"model_id", "seats", "context_tokens", "concurrency"} <= placement.keys():
-            return placement
+            return cast("PlacementAnswer", placement)  # the agent validates it
     raise BadInput(
         f"{named} contains neither a placement nor a saved run",
         expected="a run saved with `meshinfer bench --save`, or a file from `meshinfer plan --json`",
     )
 
 
-def placement_named(agent: Agent, model: str, placement_id: str) -> Placement:
+def placement_named(agent: Agent, model: str, placement_id: str) -> PlacementAnswer:
     """The placement whose id begins with this: of a running instance, or one that `meshinfer plan MODEL …` has shown.
 
     Raises:
@@ -197,10 +198,10 @@ def placement_named(agent: Agent, model: str, placement_id: str) -> Placement:
     """
     instances = get(agent.url, agent.api_key, "/instance")["instances"]
     previews = get(agent.url, agent.api_key, "/instance/previews", {"model_id": model})["previews"]
+    candidates = [each["placement"] for each in (*instances, *previews) if each["model_id"] == model]
     with suppress(MeshinferError):  # an agent of an earlier release
         shown = get(agent.url, agent.api_key, "/instance/previews/latest")["placements"]
-        previews += [{"model_id": each["model_id"], "placement": each} for each in shown]
-    candidates = [each["placement"] for each in (*instances, *previews) if each["model_id"] == model]
+        candidates += [each for each in shown if each["model_id"] == model]
     found = {
         each["placement_id"]: each for each in candidates if each and each["placement_id"].startswith(placement_id)
     }

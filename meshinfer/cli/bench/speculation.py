@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Group, RenderableType
 from rich.text import Text
@@ -17,11 +17,14 @@ from meshinfer import __version__
 from meshinfer.base.errors import BadInput, NoChatTemplate, PeerLost
 from meshinfer.cli.agent_client import get, instances_of, post
 from meshinfer.cli.bench.figures import MeasuredAnswer, Summary, figures_of, summarise
-from meshinfer.cli.bench.placing import Need, Placement, Workbench
+from meshinfer.cli.bench.placing import Need, Workbench
 from meshinfer.cli.bench.requests import complete
 from meshinfer.cli.bench.tables import with_spread
 from meshinfer.cli.output.speculation import drafts_advice, drafts_text
 from meshinfer.cli.output.terminal import Table, printable
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
 
 _WARM_UP_TOKENS = 32
 """Enough for some speculative steps, whose shapes need kernels of their own."""
@@ -45,7 +48,7 @@ class PromptComparison:
 @dataclass(frozen=True, slots=True)
 class SpeculationRun:
     model_id: str
-    placement: Placement
+    placement: PlacementAnswer
     speculation: dict[str, Any] | None
     """As in `GET /instance` after the last round, so its counts include earlier requests."""
     repeats: int
@@ -56,7 +59,7 @@ class SpeculationRun:
 
 def compare_decoding(
     bench: Workbench,
-    placement: Placement | None,
+    placement: PlacementAnswer | None,
     prompts: Mapping[str, str],
     output_tokens: int,
     repeats: int,
@@ -139,7 +142,7 @@ def speculation_shown(run: SpeculationRun) -> RenderableType:
             f"{each.accepted / each.proposed:.0%} of {each.proposed}" if each.proposed else "no drafts",
             "equal" if each.texts_equal else Text("differs", style="yellow"),
         )
-    instance = {"placement": run.placement, "speculation": run.speculation}
+    instance: Any = {"placement": run.placement, "speculation": run.speculation}
     notes = [f"Drafts: {drafts_text(instance)}.", drafts_advice(instance)] if run.speculation else []
     if not all(each.texts_equal for each in run.prompts):
         notes.append("Texts differ when rounding decides between two almost equally likely tokens.")

@@ -12,7 +12,7 @@ from rich.text import Text
 from meshinfer.base.units import format_bytes, format_seconds
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Compared, Measured, Report
-from meshinfer.cli.output.mesh_texts import route
+from meshinfer.cli.output.mesh_texts import Named, route
 from meshinfer.cli.output.terminal import printable, with_home
 
 BAR_CELLS = 36
@@ -31,7 +31,7 @@ def report_shown(report: Report, home: Path | None = None) -> RenderableType:
 
 
 def heading(report: Report) -> Text:
-    nodes = {node.node_id: {"name": node.name} for node in report.nodes}
+    nodes = {node.node_id: Named(name=node.name) for node in report.nodes}
     runs = "1 run" if report.repeats == 1 else f"median of {report.repeats} runs"
     return Text.assemble(
         (report.model_id, "bold"),

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.agent_lookup import embedders, mesh_names, usable_context
 from meshinfer.cli.coding_setup import claude, codex, opencode
@@ -57,7 +58,7 @@ def models_to_use(url: str, api_key: str) -> list[str]:
         return sorted(each["id"] for each in found if "completion" in each["meshinfer"]["capabilities"])
     ids = loaded or ids - companions_among(ids)
     names = mesh_names(url, api_key)
-    return sorted(name for each in ids for name in (names.listed(each) if names.is_unlisted(each) else [each]))
+    return sorted(name for each in ids for name in (names.listed(ModelId(each)) if names.is_unlisted(each) else [each]))
 
 
 def warn_of_short_context(agent: CodingAgent, url: str, api_key: str, model: str, context_tokens: int) -> None:

@@ -28,6 +28,7 @@ from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.transport.home_lock import agent_runs
 
 if TYPE_CHECKING:
+    from meshinfer.api.admin.cache import CacheAnswer
     from meshinfer.caches.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -190,7 +191,7 @@ def _cached_model(target: _Target, name: str) -> str:
     """Resolve `name` against the models of the mesh and of its caches."""
     from meshinfer.cli.agents.model_choice import meant_among
 
-    answer = get(target.url, target.api_key, "/cache") if target.url else cache_in_home(target.home)
+    answer: Any = get(target.url, target.api_key, "/cache") if target.url else cache_in_home(target.home)
     known = {each["model_id"] for node in answer["nodes"] for each in node["models"]}
     names = mesh_names(target.url, target.api_key, known) if target.url else home_names(target.home, "", known)
     model_id = meant_among(name, names).model_id
@@ -213,7 +214,7 @@ def nodes_table(nodes: list[Any], now: float) -> Table:
     return table
 
 
-def replica_lines(answer: Any) -> Iterator[str]:
+def replica_lines(answer: CacheAnswer) -> Iterator[str]:
     """For the layers of each node: where the replica of their cache is, and how far it is behind."""
     names = {node["node_id"]: node["name"] for node in (*answer["nodes"], *answer["unreached"])}
     for each in answer["replicas"] if len(names) > 1 and answer["mesh_enabled"] else ():
@@ -231,17 +232,17 @@ def _ago(seconds: float) -> str:
     return f"{days:.0f} days ago" if days >= 2 else f"{format_wait(seconds)} ago"
 
 
-def _named(answer: Any) -> str:
+def _named(answer: CacheAnswer) -> str:
     nodes = answer["nodes"]
     return nodes[0]["name"] if len(nodes) == 1 else f"{len(nodes)} nodes"
 
 
-def _freed(answer: Any) -> str:
+def _freed(answer: CacheAnswer) -> str:
     freed_bytes = sum(node.get("freed_bytes", 0) for node in answer["nodes"])
     return f", and freed {format_bytes(freed_bytes)}" if freed_bytes else ""
 
 
-def _warn_of_unreached(answer: Any, consequence: str) -> None:
+def _warn_of_unreached(answer: CacheAnswer, consequence: str) -> None:
     for node in answer["unreached"]:
         _note(f"{node['name']} was not reached: {node['reason']}.{consequence}", None, "yellow")
 

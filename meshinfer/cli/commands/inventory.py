@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -26,6 +26,9 @@ from meshinfer.cli.output.mesh_texts import interruption_lines, name_of, route, 
 from meshinfer.cli.output.progress import load_text, waiting_text
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.transport.home_lock import agent_runs
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.schemas import InstanceAnswer, InstancesAnswer, NodeAnswer, SeatAnswer
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -140,7 +143,7 @@ def ps(
         err.print(with_home(text, home), style="dim", soft_wrap=True)
 
 
-def _processor(seat: Any, node: Any, *, verbose: bool) -> str:
+def _processor(seat: SeatAnswer, node: NodeAnswer, *, verbose: bool) -> str:
     """What a seat computes on. `verbose` adds the engine, the name of the CPU, and where the experts are."""
     from meshinfer.topology.placement import LLAMA_ENGINE, engine_title
 
@@ -152,13 +155,13 @@ def _processor(seat: Any, node: Any, *, verbose: bool) -> str:
     return without_cpu_name(node.get("accelerator", "?"))
 
 
-def _state(instance: Any) -> str:
+def _state(instance: InstanceAnswer) -> str:
     if instance["state"] == "ready":
         return "ready" if not is_answering(instance) else "embedding" if is_embedder(instance) else "answering"
     return "broken" if instance["state"] == "broken" else f"{instance['state']} {load_text(instance)}"
 
 
-def _loaded(api: str | None, home: Path | None, api_key: str) -> tuple[str, dict[str, Any]] | None:
+def _loaded(api: str | None, home: Path | None, api_key: str) -> tuple[str, InstancesAnswer] | None:
     """The agent's URL and its list of instances. None if no agent runs, unless `--api` names one."""
     try:
         url = agent_url(api, home)

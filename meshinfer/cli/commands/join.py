@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.text import Text
@@ -17,6 +17,9 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.output.terminal import err, print_json, with_home
 from meshinfer.transport.home_lock import agent_runs, api_of
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.schemas import InvitationAnswer
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -66,7 +69,7 @@ def join(
     err.print(with_home(warning, home), style="yellow", soft_wrap=True)
 
 
-def _agents_invitation(home: Path) -> dict[str, Any]:
+def _agents_invitation(home: Path) -> InvitationAnswer | dict[str, str]:
     """The running agent's `/invitation`; empty if no agent gives one."""
     from meshinfer.cli.agent_client import post
     from meshinfer.cli.agents.background import api_key_of

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,6 +16,9 @@ from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOpti
 from meshinfer.cli.output.terminal import Steps, err
 from meshinfer.system.processes import replace_process
 from meshinfer.system.programs import find_program, program_command, user_shell
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
 
 
 class _NotInstalled(MeshinferError):
@@ -86,7 +89,7 @@ def _check(agent: CodingAgent, served: Served, user: Invocation) -> None:
 def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
     """The model, loaded, with the context that a conversation can reach."""
 
-    def suits(placement: Any) -> bool:
+    def suits(placement: PlacementAnswer) -> bool:
         return context is None or has_cache_for(placement, context, None)
 
     with Steps() as steps:

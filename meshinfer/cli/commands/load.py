@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -35,6 +35,9 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.output.terminal import Steps, err, print_json, printable
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -87,7 +90,7 @@ def load(
                 activations = loader.best_encoding(wish)
             wish |= given(activations=activations)
 
-            def suits(running: Any) -> bool:
+            def suits(running: PlacementAnswer) -> bool:
                 if (strategy is not None and _has_ranks_on_one_node(running)) or not has_format(running, kv_cache):
                     return False
                 if not has_engine(running, engines):
@@ -117,14 +120,12 @@ def load(
         if note := kv_cache_note(instance["placement"], kv_cache):
             err.print(note, soft_wrap=True)
         if any(seat.get("engine") == "llama" for seat in instance["seats"]):
-            err.print(
-                printable(f"It runs with {'; '.join(dict.fromkeys(seat['runs_on'] for seat in instance['seats']))}."),
-                soft_wrap=True,
-            )
+            devices = dict.fromkeys(seat.get("runs_on", "") for seat in instance["seats"])
+            err.print(printable(f"It runs with {'; '.join(devices)}."), soft_wrap=True)
         if instance["placement"].get("mtp"):
             err.print("An MTP head proposes draft tokens.")
         elif instance["placement"].get("auto_draft"):
-            err.print(f"{instance['placement']['draft']} proposes draft tokens.", soft_wrap=True)
+            err.print(f"{instance['placement'].get('draft')} proposes draft tokens.", soft_wrap=True)
         if draft is not None and instance["placement"].get("draft") != draft:
             err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
 
@@ -148,11 +149,11 @@ def saved_placement(url: str, api_key: str, model: str, named: str) -> Any:
     return found
 
 
-def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:
+def _reserves(placement: PlacementAnswer, context: int | None, concurrency: int | None) -> bool:
     if placement.get("embedder"):
         return True
     return context in {None, placement["context_tokens"]} and concurrency in {None, placement["concurrency"]}
 
 
-def _has_ranks_on_one_node(placement: Any) -> bool:
+def _has_ranks_on_one_node(placement: PlacementAnswer) -> bool:
     return len({(seat["node_id"], seat["start"]) for seat in placement["seats"]}) < len(placement["seats"])

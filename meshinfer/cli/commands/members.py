@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import quote
 
 import typer
@@ -17,6 +17,9 @@ from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOptio
 from meshinfer.cli.output.mesh_texts import warn_of_models
 from meshinfer.cli.output.terminal import err, print_json, printable, warn, with_home
 from meshinfer.system.terminal import is_terminal
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.members import RemovalPreview
 
 _YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 _MOVING = "moving layers to other nodes, finishing responses …"
@@ -95,7 +98,7 @@ def remove(
         warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
 
 
-def _warn_of(preview: Any) -> None:
+def _warn_of(preview: RemovalPreview) -> None:
     warn_of_models(preview, preview["name"])
     if preview["need_code"]:
         warn(f"Last seen with an earlier release, and will need the new code: {', '.join(preview['need_code'])}.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import Group, RenderableType
@@ -45,6 +45,17 @@ from meshinfer.cli.output.mesh_texts import (
 )
 from meshinfer.cli.output.progress import waiting_text
 from meshinfer.cli.output.terminal import Paragraph, Table, err, out, print_json, printable, with_home
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import (
+        DeclinedNode,
+        DownloadAnswer,
+        FetchAnswer,
+        PlacementAnswer,
+        PredictionAnswer,
+        PreviewAnswer,
+    )
+    from meshinfer.api.admin.schemas import InstanceAnswer, Nodes, PreviewsAnswer
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -161,7 +172,7 @@ def plan(
 
     verbose = verbose or explain
 
-    def preview(model_id: str) -> Any:
+    def preview(model_id: str) -> PreviewsAnswer:
         asked = {"model_id": model_id, **params}
         with err.status(f"planning {printable(model_id)} …"):  # a model of the hub takes seconds
             answer = get(url, api_key, "/instance/previews", asked)
@@ -204,20 +215,20 @@ def plan(
         raise typer.Exit(1)
 
 
-def _lacks_memory(answer: Any) -> bool:
+def _lacks_memory(answer: PreviewsAnswer) -> bool:
     """Whether there is no plan, and no shorter context would help."""
     found = answer["previews"]
     is_hopeless = all(each["error"] is not None and not each.get("fitting_context_tokens") for each in found)
     return is_hopeless and any(each.get("reason") == "memory" for each in found[:1])
 
 
-def _loss_lines(answer: Any, nodes: dict[str, Any], *, verbose: bool) -> list[str]:
+def _loss_lines(answer: PreviewsAnswer, nodes: Nodes, *, verbose: bool) -> list[str]:
     slowed = answer.get("disk_failovers", ())
     lines = [f"without {name_of(each['node_id'], nodes)}, it {going_on(each)}" for each in slowed]
     return [*lost_with(answer.get("losses") or {}, nodes, verbose=verbose), *lines]
 
 
-def find_node(text: str, nodes: dict[str, Any]) -> str:
+def find_node(text: str, nodes: Nodes) -> str:
     """The id of the node with this name, id, or end of an id."""
     found = nodes_named(text, {NodeId(node_id): node["name"] for node_id, node in nodes.items()}, least_of_id=1)
     if len(found) == 1:
@@ -229,7 +240,7 @@ def find_node(text: str, nodes: dict[str, Any]) -> str:
     )
 
 
-def _with_node(text: str, nodes: dict[str, Any]) -> str:
+def _with_node(text: str, nodes: Nodes) -> str:
     """Replace the node's name in `NODE=VALUE` by its id."""
     named, equals, value = text.rpartition("=")
     if not equals:
@@ -237,7 +248,7 @@ def _with_node(text: str, nodes: dict[str, Any]) -> str:
     return f"{find_node(named, nodes)}={value}"
 
 
-def _with_memory(text: str, nodes: dict[str, Any]) -> str:
+def _with_memory(text: str, nodes: Nodes) -> str:
     """Check the size in `ID=SIZE`, and replace a share of the node's memory by its size."""
     node_id, _, size = text.partition("=")
     count = parse_memory(size, nodes[node_id].get("memory_bytes", 0))
@@ -245,12 +256,12 @@ def _with_memory(text: str, nodes: dict[str, Any]) -> str:
 
 
 def previews(
-    answer: list[Any],
-    nodes: dict[str, Any],
-    declined: Sequence[Any] = (),
-    instances: Sequence[Any] = (),
+    answer: list[PreviewAnswer],
+    nodes: Nodes,
+    declined: Sequence[DeclinedNode] = (),
+    instances: Sequence[InstanceAnswer] = (),
     *,
-    download: Any = None,
+    download: DownloadAnswer | None = None,
     home: Path | None = None,
     notes: Sequence[str] = (),
     load_seconds: float | None = None,
@@ -295,7 +306,7 @@ def previews(
     return Group(*parts)
 
 
-def _chosen(preview: Any, nodes: dict[str, Any], *, verbose: bool) -> list[RenderableType]:
+def _chosen(preview: PreviewAnswer, nodes: Nodes, *, verbose: bool) -> list[RenderableType]:
     """The best plan, with its memory and speed."""
     about = f"  {reserved(preview)}{short_id(preview)}" if verbose else ""
     parts: list[RenderableType] = [Text.assemble(("Chosen  ", "bold green"), route(preview, nodes), (about, "dim"))]
@@ -310,12 +321,14 @@ def _chosen(preview: Any, nodes: dict[str, Any], *, verbose: bool) -> list[Rende
         parts.append(Paragraph(_NO_SNAPSHOTS, "yellow"))
     if prediction := preview.get("prediction"):
         speed = figures if verbose else _speed
-        line = embedder_figures(prediction) if is_embedder(preview) else speed(prediction, _holds_all(preview))
-        parts.append(Paragraph(line))
+        if is_embedder(preview):
+            parts.append(Paragraph(embedder_figures(prediction)))
+        else:
+            parts.append(Paragraph(speed(prediction, _holds_all(preview.get("placement"), prediction))))
     return parts
 
 
-def _needs_table(preview: Any, nodes: dict[str, Any]) -> Table:
+def _needs_table(preview: PreviewAnswer, nodes: Nodes) -> Table:
     headings = ("NODE", "LAYERS", "NEEDS", "HAS", "RUNS ON")
     table = Table(*headings, right=headings[1:-1], folds=("RUNS ON",))
     for seat, memory, runs_on in zip_longest(preview["seats"], preview["memory"], preview.get("runs_on", ())):
@@ -329,7 +342,7 @@ def _needs_table(preview: Any, nodes: dict[str, Any]) -> Table:
     return table
 
 
-def _speed(prediction: Any, with_concurrency: bool) -> str:
+def _speed(prediction: PredictionAnswer, with_concurrency: bool) -> str:
     """`figures` for users."""
     rate = f"about {format_rate(prediction['tokens_per_second_alone'])} tokens/s"
     if with_concurrency and prediction["concurrency"] > 1:
@@ -343,19 +356,19 @@ def _speed(prediction: Any, with_concurrency: bool) -> str:
     )
 
 
-def _short_refusal(refusals: list[Any], nodes: dict[str, Any]) -> list[str]:
+def _short_refusal(refusals: list[PreviewAnswer], nodes: Nodes) -> list[str]:
     """The cause and the remedy of the first refusal. An agent of an earlier release has only the whole texts."""
     if not (refusals and (summary := refusals[0].get("summary"))):
         return told_once(refusals, nodes)
     return [f"{each.removesuffix('.')}." for each in (summary, refusals[0].get("remedy")) if each]
 
 
-def _lacks_snapshots(preview: Any) -> bool:
+def _lacks_snapshots(preview: PreviewAnswer) -> bool:
     seats = preview["memory"]
     return any(seat.get("state_bytes") for seat in seats) and not any(seat.get("snapshot_bytes") for seat in seats)
 
 
-def downloads(download: Any, fetches: Sequence[Any], nodes: dict[str, Any]) -> list[str]:
+def downloads(download: DownloadAnswer | None, fetches: Sequence[FetchAnswer], nodes: Nodes) -> list[str]:
     """What comes from the hub, and what the nodes then fetch from each other."""
     lines: list[str] = []
     if download:
@@ -374,28 +387,29 @@ def downloads(download: Any, fetches: Sequence[Any], nodes: dict[str, Any]) -> l
     return lines
 
 
-def told_once(refusals: list[Any], nodes: dict[str, Any]) -> list[str]:
+def told_once(refusals: list[PreviewAnswer], nodes: Nodes) -> list[str]:
     """The texts of the refusals. Those that only differ in the node's name are combined."""
     alike: dict[str, list[str]] = {}
     for refusal in refusals:
         names = [name_of(node_id, nodes) for node_id in refusal.get("nodes", [])]
-        name = names[0] if len(names) == 1 and refusal["error"].startswith(f"{names[0]} alone: ") else ""
-        alike.setdefault(refusal["error"].removeprefix(name), []).append(name)
+        text = refusal["error"] or ""
+        name = names[0] if len(names) == 1 and text.startswith(f"{names[0]} alone: ") else ""
+        alike.setdefault(text.removeprefix(name), []).append(name)
     return [f"{', '.join(names)}{rest}" for rest, names in alike.items()]
 
 
-def reserved(preview: Any) -> str:
+def reserved(preview: PreviewAnswer) -> str:
     """The KV cache that the placement reserves at first. Without --concurrency that depends on what is free."""
-    if is_embedder(preview):
+    placement = preview.get("placement")
+    if is_embedder(preview) or not placement or "concurrency" not in placement:
         return ""
-    placement = preview.get("placement") or {}
     formats = {each.get("kv_cache") for each in preview.get("memory", ())}
     kv_format = formats.pop() if len(formats) == 1 else preview.get("kv_cache")
     stored = f" in {kv_format}" if kv_format else ""  # not from an agent of an earlier release
-    return f"KV cache for {cache_tokens(placement):,} tokens{stored}  " if "concurrency" in placement else ""
+    return f"KV cache for {cache_tokens(placement):,} tokens{stored}  "
 
 
-def engine_lines(preview: Any, nodes: dict[str, Any]) -> list[str]:
+def engine_lines(preview: PreviewAnswer, nodes: Nodes) -> list[str]:
     """The engine and devices of the seats, with the memory in each pool if a seat has several."""
     alike: dict[str, list[str]] = {}
     for seat, runs_on, memory in zip(preview["seats"], preview.get("runs_on", ()), preview["memory"], strict=False):
@@ -408,7 +422,7 @@ def engine_lines(preview: Any, nodes: dict[str, Any]) -> list[str]:
     return [f"{', '.join(dict.fromkeys(names))}: {text}" for text, names in alike.items()]
 
 
-def other_formats(preview: Any, nodes: dict[str, Any]) -> list[str]:
+def other_formats(preview: PreviewAnswer, nodes: Nodes) -> list[str]:
     """A line about the nodes that cannot store the KV cache in the placement's format, if there are any."""
     others = [each["node_id"] for each in preview["memory"] if each.get("kv_cache") != preview.get("kv_cache")]
     names = ", ".join(dict.fromkeys(name_of(node_id, nodes) for node_id in others))
@@ -418,12 +432,12 @@ def other_formats(preview: Any, nodes: dict[str, Any]) -> list[str]:
     return [f"KV cache as computed (float32 on a CPU) on {names}: {why}"] if others else []
 
 
-def short_id(preview: Any) -> str:
+def short_id(preview: PreviewAnswer) -> str:
     """The beginning of the placement's id, which `meshinfer bench --placement` accepts."""
     return ((preview.get("placement") or {}).get("placement_id") or "")[:8]
 
 
-def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
+def memory_table(preview: PreviewAnswer, nodes: Nodes) -> Table:
     """The memory that each seat needs, by purpose, and the free memory of its node."""
     # Both are parts of `kv_bytes`. Only models with recurrent layers or sliding windows have them.
     optional = {"STATE": "state_bytes", "SNAPSHOTS": "snapshot_bytes"}
@@ -443,14 +457,13 @@ def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
     return table
 
 
-def _holds_all(preview: Any) -> bool:
+def _holds_all(placement: PlacementAnswer | None, prediction: PredictionAnswer) -> bool:
     """Whether the KV cache holds a typical request in every slot."""
-    prediction, placement = preview["prediction"], preview.get("placement") or {}
     tokens = prediction["concurrency"] * (prediction["prompt_tokens"] + prediction["output_tokens"])
-    return "concurrency" not in placement or tokens <= cache_tokens(placement)
+    return not placement or "concurrency" not in placement or tokens <= cache_tokens(placement)
 
 
-def figures(prediction: Any, with_concurrency: bool = True) -> str:
+def figures(prediction: PredictionAnswer, with_concurrency: bool = True) -> str:
     """A prediction in one line."""
     note = "" if prediction["is_measured"] else "; partly based on assumptions, see --explain"
     together = f", {format_rate(prediction['served_tokens_per_second'])} with {prediction['concurrency']} at once"
@@ -463,7 +476,7 @@ def figures(prediction: Any, with_concurrency: bool = True) -> str:
 
 
 def workload_lines(
-    answer: Any, nodes: dict[str, Any], prompt: int | None = None, output: int | None = None, *, verbose: bool = True
+    answer: PreviewsAnswer, nodes: Nodes, prompt: int | None = None, output: int | None = None, *, verbose: bool = True
 ) -> list[str]:
     """The requests that the chosen plan assumes (if `verbose`), and what idle nodes would gain for a long prompt."""
     chosen = next((each for each in answer["previews"] if each["error"] is None), None)
@@ -474,7 +487,7 @@ def workload_lines(
         "default": "; --prompt and --output change that",
     }
     sizes = f"prompts of {prediction['prompt_tokens']} tokens and responses of {prediction['output_tokens']}"
-    lines = [f"Assumed: {sizes}{sources.get(answer.get('workload'), '')}"] if verbose else []
+    lines = [f"Assumed: {sizes}{sources.get(answer.get('workload', ''), '')}"] if verbose else []
     if prediction["prompt_tokens"] < (prompt or 0) or prediction["output_tokens"] < (output or 0):
         lines.append("That is less than you asked for: --context or the model's own limit allows no more.")
     if shared := answer.get("shared_prefill"):
@@ -484,13 +497,13 @@ def workload_lines(
     return lines
 
 
-def embedder_figures(prediction: Any) -> str:
+def embedder_figures(prediction: PredictionAnswer) -> str:
     note = "" if prediction["is_measured"] else "; partly based on assumptions"
     rate = format_rate(1 / prediction["objective_seconds"])
     return f"Predicted: {rate} inputs/s of {prediction['prompt_tokens']} tokens each{note}"
 
 
-def explanation(answer: list[Any], nodes: dict[str, Any]) -> RenderableType:
+def explanation(answer: list[PreviewAnswer], nodes: Nodes) -> RenderableType:
     """All terms of all predictions."""
     parts: list[RenderableType] = []
     for preview in answer:
@@ -507,17 +520,17 @@ def explanation(answer: list[Any], nodes: dict[str, Any]) -> RenderableType:
         meta = preview.get("instance_meta", "Libp2p")
         heading = f"{preview.get('sharding', '')}{'' if meta == 'Libp2p' else f' over {meta}'}  "
         parts += ["", Text.assemble((heading, "bold"), route(preview, nodes))]
-        if preview.get("binds"):
-            parts.append(Text(printable(f"Bottleneck: {preview['binds']}")))
+        if bottleneck := preview.get("binds"):
+            parts.append(Text(printable(f"Bottleneck: {bottleneck}")))
         parts.append(Text(printable(_token(prediction))))
         parts += [stages_table(prediction, nodes), *([hops_table(prediction, nodes)] if prediction["hops"] else [])]
         parts += [Text(printable(f"Check  {line}"), style="yellow") for line in doubts(prediction, nodes)]
     return Group(*parts)
 
 
-def _token(prediction: Any) -> str:
+def _token(prediction: PredictionAnswer) -> str:
     parts = ", ".join(
-        f"{name} {format_seconds(prediction[f'{name}_seconds'])}" for name in ("compute", "link", "overhead")
+        f"{name} {format_seconds(prediction.get(f'{name}_seconds', 0.0))}" for name in ("compute", "link", "overhead")
     )
     batches = prediction.get("micro_batches", 1)
     return (
@@ -528,7 +541,7 @@ def _token(prediction: Any) -> str:
     )
 
 
-def stages_table(prediction: Any, nodes: dict[str, Any]) -> Table:
+def stages_table(prediction: PredictionAnswer, nodes: Nodes) -> Table:
     headings = ("STAGE", "STEP", "COMPUTE", "ALL-REDUCE", "OVERHEAD", "PREFILL CHUNK", "BANDWIDTH", "ARITHMETIC")
     table = Table(*headings, right=headings[1:])
     for stage in prediction["stages"]:
@@ -542,7 +555,7 @@ def stages_table(prediction: Any, nodes: dict[str, Any]) -> Table:
     return table
 
 
-def hops_table(prediction: Any, nodes: dict[str, Any]) -> Table:
+def hops_table(prediction: PredictionAnswer, nodes: Nodes) -> Table:
     headings = ("HOP", "STEP", "PREFILL CHUNK", "LATENCY", "SOFTWARE", "BANDWIDTH")
     table = Table(*headings, right=headings[1:])
     for hop in prediction["hops"]:
@@ -555,7 +568,7 @@ def hops_table(prediction: Any, nodes: dict[str, Any]) -> Table:
     return table
 
 
-def doubts(prediction: Any, nodes: dict[str, Any]) -> list[str]:
+def doubts(prediction: PredictionAnswer, nodes: Nodes) -> list[str]:
     """What to check if the prediction seems wrong: values that were not measured, else the largest part of the time."""
     lines = [
         f"{' + '.join(name_of(node, nodes) for node in stage['nodes'])}: {stage['assumed']}"
@@ -577,10 +590,10 @@ def doubts(prediction: Any, nodes: dict[str, Any]) -> list[str]:
     return [f"{what}: {most['seconds'] / prediction['tpot_seconds']:.0%} of the time per token"]
 
 
-def others_table(plans: list[Any], nodes: dict[str, Any]) -> Table:
+def others_table(plans: list[PreviewAnswer], nodes: Nodes) -> Table:
     table = Table("PLACEMENT", "ID", "LINKS PER TOKEN", "WHY NOT", folds=("WHY NOT",))
     for preview in plans:
-        hops = preview["predicted_hop_seconds"]
+        hops = preview.get("predicted_hop_seconds")
         links = format_seconds(hops) if hops else "none"
         table.add_row(route(preview, nodes), short_id(preview), links, printable(preview["reason"]))
     return table

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Group, RenderableType
 from rich.text import Text
@@ -33,6 +33,18 @@ from meshinfer.cli.output.mesh_texts import (
 )
 from meshinfer.cli.output.progress import load_text, transfer_text, waiting_text
 from meshinfer.cli.output.terminal import Paragraph, Table, out, print_json, printable, with_home, without_details
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import FailoverAnswer, RemarkAnswer
+    from meshinfer.api.admin.schemas import (
+        AwaitedNode,
+        InstanceAnswer,
+        InterruptionAnswer,
+        NodeAnswer,
+        Nodes,
+        SeatAnswer,
+        TopologyAnswer,
+    )
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -65,7 +77,7 @@ def status(
     instances, awaited = loaded["instances"], loaded.get("waiting_for", [])
     here = get(url, api_key, "/node_id")
     at_risk = get(url, api_key, "/topology/losses")
-    remarks: dict[str, list[Any]] = {}
+    remarks: dict[str, list[RemarkAnswer]] = {}
     with suppress(MeshinferError):  # an agent of an earlier release has none
         remarks = get(url, api_key, "/topology/remarks")["remarks"] if instances else {}
     if as_json:
@@ -101,26 +113,26 @@ def status(
 
 
 def mesh(
-    topology: Any,
-    instances: list[Any],
+    topology: TopologyAnswer,
+    instances: list[InstanceAnswer],
     here: str = "",
     home: Path | None = None,
     *,
     verbose: bool = False,
-    remarks: dict[str, list[Any]] | None = None,
-    awaited: Sequence[Any] = (),
+    remarks: dict[str, list[RemarkAnswer]] | None = None,
+    awaited: Sequence[AwaitedNode] = (),
     extra_ids: Sequence[str] = (),
-    interruptions: Sequence[Any] = (),
+    interruptions: Sequence[InterruptionAnswer] = (),
     held: Sequence[str] = (),
 ) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`. `remarks` are by instance."""
-    nodes: dict[str, Any] = topology["nodes"]
+    nodes = topology["nodes"]
     parts: list[RenderableType] = [nodes_table(nodes, instances, here, verbose=verbose)]
     if verbose or not has_one_version(nodes):
         parts += ["", versions(nodes)]
     for node_id, node in nodes.items():
-        if node.get("warning"):
-            parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {node['warning']}", "red")]
+        if warning := node.get("warning"):
+            parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {warning}", "red")]
         for fault in node.get("device_faults", ()):
             text = with_home(fault, home) if node_id == here else fault
             parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {text}", "yellow")]
@@ -132,7 +144,7 @@ def mesh(
         parts += ["", links_table(nodes)]
     elif troubled := list(_troubled_links(nodes, here)):
         parts += ["", *(Paragraph(line, "yellow") for line in troubled)]
-    named = {each["node_id"]: each for each in awaited} | nodes
+    named: dict[str, Any] = {each["node_id"]: each for each in awaited} | nodes
     for instance in instances:
         shown = _as_waiting(instance) if waiting_text(instance["placement"]["model_id"], awaited) else instance
         parts += ["", layers_of(shown, named, verbose=verbose, held=held)]
@@ -152,7 +164,7 @@ def mesh(
     return Group(*parts)
 
 
-def _troubled_links(nodes: dict[str, Any], here: str) -> Iterator[str]:
+def _troubled_links(nodes: Nodes, here: str) -> Iterator[str]:
     """Links that are relayed, degraded or blocked, except those from `here`, which the table of nodes shows."""
     for source, node in nodes.items():
         for target, link in node["links"].items():
@@ -160,13 +172,15 @@ def _troubled_links(nodes: dict[str, Any], here: str) -> Iterator[str]:
                 yield f"{name_of(source, nodes)} → {name_of(target, nodes)}: {round_trip(link, nodes)}"
 
 
-def _as_waiting(instance: Any) -> Any:
+def _as_waiting(instance: InstanceAnswer) -> Any:
     """An instance whose node is away. Its other seats have not failed."""
-    seats = [{**seat, "state": "waiting"} if seat["state"] == "cut" else seat for seat in instance["seats"]]
+    seats: list[SeatAnswer] = [
+        {**seat, "state": "waiting"} if seat["state"] == "cut" else seat for seat in instance["seats"]
+    ]
     return {**instance, "state": "waiting", "error": "", "seats": seats}
 
 
-def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, verbose: bool = False) -> Table:
+def nodes_table(nodes: Nodes, instances: list[InstanceAnswer], here: str = "", *, verbose: bool = False) -> Table:
     """Each node's memory and devices. Its link is the one from `here`."""
     from meshinfer.topology.devices import CPU_DEVICE
 
@@ -202,7 +216,7 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, 
     return table
 
 
-def disk_table(nodes: dict[str, Any]) -> Table:
+def disk_table(nodes: Nodes) -> Table:
     """What each node stores, by purpose. Nodes of earlier releases do not report it."""
     table = Table("ON DISK", *_DISK_COLUMNS.values(), right=tuple(_DISK_COLUMNS.values()))
     for node_id, node in nodes.items():
@@ -213,19 +227,19 @@ def disk_table(nodes: dict[str, Any]) -> Table:
     return table
 
 
-def system_of(node: Any) -> str:
+def system_of(node: NodeAnswer) -> str:
     """`Linux`, `macOS` or `Windows`; empty if an agent of an earlier release answers."""
     return printable(node.get("platform", "").partition(" ")[0].replace("Darwin", "macOS"))
 
 
-def transfers_of(nodes: dict[str, Any]) -> Iterator[str]:
+def transfers_of(nodes: Nodes) -> Iterator[str]:
     """A line for each model that a node is getting."""
     for node_id, node in nodes.items():
         for transfer in node.get("transfers", ()):
             yield f"{name_of(node_id, nodes)} gets {transfer['model_id']}: {transfer_text(transfer)}"
 
 
-def links_table(nodes: dict[str, Any]) -> Table:
+def links_table(nodes: Nodes) -> Table:
     """Round-trip times from each row's node to each column's. With many nodes, a list instead."""
     if len(nodes) > _MANY_LINKS:
         table = Table("LINK", "ROUND TRIP")
@@ -246,7 +260,7 @@ def links_table(nodes: dict[str, Any]) -> Table:
 
 
 def layers_of(
-    instance: Any, nodes: dict[str, Any], *, verbose: bool = False, held: Sequence[str] = ()
+    instance: InstanceAnswer, nodes: Nodes, *, verbose: bool = False, held: Sequence[str] = ()
 ) -> RenderableType:
     """A heading for the instance, and a bar for each seat that shows its layers. `held`: the models of the mesh."""
     from meshinfer.cli.output.speculation import drafts_advice, drafts_text
@@ -278,7 +292,7 @@ def layers_of(
         is_shared = sum(other["start"] == seat["start"] for other in instance["seats"]) > 1
         style = _STATE_STYLES.get(seat["state"], "red")
         seat_state = Text(seat["state"], style=style)
-        size = format_bytes(seat["resident_bytes"]) if seat.get("resident_bytes") else ""
+        size = format_bytes(resident) if (resident := seat.get("resident_bytes")) else ""
         rest: list[RenderableType] = [size if seat["state"] == "ready" else seat_state]
         if verbose:
             rest = [seat_state, size, printable(seat.get("runs_on", "")), Text(_roles(instance, index), style="dim")]
@@ -294,7 +308,7 @@ def layers_of(
     return Group(*rows)
 
 
-def _tokens_per_second(instance: Any, nodes: dict[str, Any]) -> float:
+def _tokens_per_second(instance: InstanceAnswer, nodes: Nodes) -> float:
     """The recent decode speed of one response, without draft tokens: a step of each stage, and a hop after it. 0 if unknown."""
     stages = {seat["start"]: seat for seat in sorted(instance["seats"], key=lambda each: each.get("step_seconds", 0))}
     ring = [stages[start] for start in sorted(stages)]
@@ -303,21 +317,21 @@ def _tokens_per_second(instance: Any, nodes: dict[str, Any]) -> float:
     seconds = 0.0
     for seat, following in zip(ring, [*ring[1:], ring[0]], strict=True):
         link = nodes.get(seat["node_id"], {}).get("links", {}).get(following["node_id"], {})
-        seconds += seat["step_seconds"] + (link.get("channel_rtt_us") or 2 * link.get("latency_us", 0)) / 2e6
+        seconds += seat.get("step_seconds", 0) + (link.get("channel_rtt_us") or 2 * link.get("latency_us", 0)) / 2e6
     return 1 / seconds
 
 
-def _details(instance: Any, channel: str) -> str:
+def _details(instance: InstanceAnswer, channel: str) -> str:
     placement = instance["placement"]
     named = f"instance {instance['instance_id']} epoch {instance['epoch']}"
     if is_embedder(instance):
         return f"embedder, inputs of up to {placement['context_tokens']:,} tokens, {named}"
     encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
-    kv_format = f" in {placement['kv_cache']}" if placement.get("kv_cache") else ""
+    kv_format = f" in {kv_cache}" if (kv_cache := placement.get("kv_cache")) else ""
     parts = (
         f"{placement['strategy']}{channel}",
         encoding != "exact" and f"activations as {encoding}",
-        placement.get("draft") and f"draft {placement['draft']}",
+        (draft := placement.get("draft")) and f"draft {draft}",
         placement.get("mtp") and "MTP head",
         placement.get("vision") and "vision encoder",
         f"KV cache for {cache_tokens(placement):,} tokens{kv_format}",
@@ -326,7 +340,7 @@ def _details(instance: Any, channel: str) -> str:
     return ", ".join(part for part in parts if part)
 
 
-def _roles(instance: Any, index: int) -> str:
+def _roles(instance: InstanceAnswer, index: int) -> str:
     """What a seat does besides computing its layers."""
     seats, layer_count = instance["seats"], instance["placement"]["layer_count"]
     seat, last = seats[index], next(at for at, each in enumerate(seats) if each["end"] == layer_count)
@@ -334,7 +348,7 @@ def _roles(instance: Any, index: int) -> str:
     if is_embedder(instance):
         roles = ["embedding"] if seat.get("sessions") else []
     if index == 0 and (batches := seat.get("micro_batches")):
-        sessions = seat["sessions"]
+        sessions = seat.get("sessions", 0)
         roles.append(f"{sessions} session{'s' * (sessions != 1)} in {batches} micro-batch{'es' * (batches != 1)}")
     return ", ".join(roles)
 
@@ -350,7 +364,7 @@ def bar(start: int, end: int, layer_count: int, style: str) -> Text:
     return Text.assemble(("·" * first, "dim"), ("█" * (last - first), style), ("·" * (cells - last), "dim"))
 
 
-def pauses(failovers: list[Any], nodes: dict[str, Any], *, verbose: bool = True) -> Iterator[str]:
+def pauses(failovers: list[FailoverAnswer], nodes: Nodes, *, verbose: bool = True) -> Iterator[str]:
     """How long each model would pause without each of its nodes. `verbose` adds which node is prepared to take over."""
     for each in failovers:
         if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
@@ -358,14 +372,14 @@ def pauses(failovers: list[Any], nodes: dict[str, Any], *, verbose: bool = True)
             disk = each.get("from_disk")
             seconds = each["pause_seconds"] + (disk or each).get("wait_seconds", 0)
             pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
-            pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
+            pause += f" and evicts {', '.join(evicted)}" if (evicted := each.get("evicts")) else ""
             pause += ", with a smaller KV cache afterwards" if verbose and each.get("shrinks_cache") else ""
             pause += f", then {going_on(each)}" if disk or each.get("tokens_per_second") else ""
             pause += f": {'; '.join(backups)}" if verbose else ""
             yield f"without {name_of(each['node_id'], nodes)}, {pause}"
 
 
-def _backup_text(seat: Any, nodes: dict[str, Any]) -> str:
+def _backup_text(seat: Any, nodes: Nodes) -> str:
     if seat["backup_node_id"] is None:
         return "no node has a replica of its cache"
     behind = f", {seat['behind_tokens']:,} tokens behind" if seat["behind_tokens"] else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
@@ -12,6 +12,9 @@ from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import ALLOW_RUNNERS, allow_runners
 from meshinfer.system.network.local_network import BLOCKED, NO_PATH, REFUSED
 from meshinfer.wire.roster import REMOVED
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.schemas import Nodes
 
 _AWAY = {
     "suspect": "is not responding",
@@ -30,7 +33,7 @@ def findings(
     if state.get("is_client"):
         return [Finding("agent", "it answers, but a client's key cannot check the mesh", state="notice")]
     here, now, sections = state["node_id"], state["time"], state["changed"]
-    nodes: dict[str, Any] = sections["nodes"]
+    nodes: Nodes = sections["nodes"]
     if nodes.get(here, {}).get("warning") == REMOVED:  # that explains all silent nodes
         return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
     found = [_agent(here, nodes, installed)]
@@ -52,8 +55,8 @@ def findings(
     found += [
         _warning(node, is_alone=len(nodes) == 1)
         for node_id, node in nodes.items()
-        if node.get("warning")
-        and not (has_checked_firewall and node_id == here and node["warning"].startswith(BLOCKED))
+        if (warning := node.get("warning"))
+        and not (has_checked_firewall and node_id == here and warning.startswith(BLOCKED))
     ]
     faults = [(node_id, fault) for node_id, node in nodes.items() for fault in node.get("device_faults", ())]
     for node_id, fault in faults:
@@ -108,7 +111,7 @@ def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:
     return Finding("node", f"{node['name']}: {node['warning']}", state="bad")
 
 
-def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:
+def _agent(here: str, nodes: Nodes, installed: str) -> Finding:
     own = nodes.get(here)
     if own is None or own["leaving"]:
         return Finding("agent", "the agent is leaving the mesh", "start it again with `meshinfer up`", "notice")
@@ -121,7 +124,7 @@ def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:
     return Finding("agent", text)
 
 
-def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnels: tuple[str, ...]) -> list[Finding]:
+def _nodes(here: str, nodes: Nodes, links: Mapping[str, Any], tunnels: tuple[str, ...]) -> list[Finding]:
     others = [node_id for node_id in nodes if node_id != here]
     if others:
         return [

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -31,6 +31,9 @@ from meshinfer.system.host import gpu_api, has_symbol_interposition
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import RemarkAnswer
 
 _Result = TypeVar("_Result")
 _THIS_MACHINE = NodeId("this machine")
@@ -102,13 +105,13 @@ def advise_if_slow(model: str, url: str, api_key: str, home: Path | None) -> Non
     """Before a stored model is loaded with slow MLX on this machine: say what is faster, and offer llama.cpp if that is enough."""
     if not own_card(home).arithmetic.converts_weights:
         return
-    remarks: list[dict[str, Any]] = []
+    remarks: list[RemarkAnswer] = []
     with suppress(MeshinferError):  # the load reports it
         if all(each["model_id"] != model for each in get(url, api_key, "/instance")["instances"]):
             remarks = get(url, api_key, "/instance/previews", {"model_id": model}).get("remarks", [])
     for remark in remarks:
         is_slow_here = remark["has_layers"] and remark["node_id"] in _own_ids(url, api_key)
-        if is_slow_here and not (remark["needs_llama"] and _offer_llama(model, home, api_key)):
+        if is_slow_here and not (remark.get("needs_llama") and _offer_llama(model, home, api_key)):
             _tell(remark["explanation"])
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agents.agent_lookup import agent_url
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.system.hardware.memory import available_bytes
+
+if TYPE_CHECKING:
+    pass
 
 THIS_MACHINE = "this machine"
 
@@ -23,7 +26,7 @@ Rooms = dict[str, tuple[str, int]]
 def rooms_of(api: str | None, home: Path | None, api_key: str) -> Rooms:
     """The mesh's rooms. Without an agent, this machine is the only node."""
     try:
-        nodes: dict[str, Any] = get(agent_url(api, home), api_key, "/topology")["nodes"]
+        nodes = get(agent_url(api, home), api_key, "/topology")["nodes"]
     except NoAgent:
         if api:
             raise

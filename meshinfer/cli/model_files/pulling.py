@@ -101,7 +101,7 @@ def _unloading_if_in_use(store_model: Callable[[], ModelInfo], home: Path, api_k
 def mesh_offer(api: str | None, api_key: str) -> tuple[set[str], int]:
     """The extras and the memory of all nodes in the mesh of this home's agent; nothing if it does not run."""
     try:
-        nodes: list[dict[str, Any]] = list(get(api, api_key, "/topology")["nodes"].values()) if api else []
+        nodes = list(get(api, api_key, "/topology")["nodes"].values()) if api else []
     except MeshinferError:
         nodes = []
     memory_bytes = 0

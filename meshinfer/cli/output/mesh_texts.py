@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from rich.console import Group
 from rich.text import Text
@@ -14,31 +14,41 @@ from rich.text import Text
 from meshinfer.base.units import format_layers, format_rate, format_seconds
 from meshinfer.cli.output.terminal import Paragraph, printable, warn, with_home
 
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import FailoverAnswer, RemarkAnswer
+    from meshinfer.api.admin.schemas import InterruptionAnswer, LinkAnswer, LostModels, Nodes
+
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 SAME_VERSION = "Update all nodes to the same one"
 _MOST_REMARKS = 5
 
 
-def remark_lines(remarks: list[Any]) -> list[str]:
+class Named(TypedDict):
+    """A live node, or one that is away."""
+
+    name: str
+
+
+def remark_lines(remarks: list[RemarkAnswer]) -> list[str]:
     """Why nodes have no layers of an instance or compute them slowly. Slow nodes come first; a large mesh is cut short."""
     ranked = sorted(remarks, key=lambda each: (not each["has_layers"], not each["is_slow"]))
     rest = [f"… and {len(ranked) - _MOST_REMARKS} more nodes; see --json"] if ranked[_MOST_REMARKS:] else []
     return [*(each["explanation"] for each in ranked[:_MOST_REMARKS]), *rest]
 
 
-def versions(nodes: dict[str, Any]) -> Text:
+def versions(nodes: Nodes) -> Text:
     """Which build the nodes run, and the remedy if they differ."""
     if has_one_version(nodes):
         return Text(version_text(nodes), style="dim")
     return Text(f"{version_text(nodes)}. {SAME_VERSION}", style="yellow")
 
 
-def has_one_version(nodes: dict[str, Any]) -> bool:
+def has_one_version(nodes: Nodes) -> bool:
     return len({node.get("version") or "" for node in nodes.values()}) <= 1
 
 
-def version_text(nodes: dict[str, Any]) -> str:
+def version_text(nodes: Nodes) -> str:
     """Which build the nodes run. An agent of the first release does not report it."""
     running: dict[str, list[str]] = {}
     for node_id, node in nodes.items():
@@ -49,7 +59,7 @@ def version_text(nodes: dict[str, Any]) -> str:
     return f"different versions of meshinfer: {each}"
 
 
-def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
+def round_trip(link: LinkAnswer | None, nodes: Mapping[str, Named] | None = None) -> str:
     """A link in a few characters: `~0.8 ms, 2.4 Gbit/s, 5% lost`. `~` marks estimates.
 
     This is the round trip of activations if it was measured, else that between the agents: twice `latency_us`.
@@ -60,10 +70,10 @@ def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
     parts = [("~" if link.get("estimated") else "") + format_seconds(seconds)]
     if link.get("bandwidth_gbps"):
         parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
-    if link.get("loss"):
-        parts.append(f"{link['loss']:.0%} lost")
-    if link.get("relay"):
-        parts.append(f"via {name_of(link['relay'], dict(nodes or {}))}")
+    if loss := link.get("loss"):
+        parts.append(f"{loss:.0%} lost")
+    if relay := link.get("relay"):
+        parts.append(f"via {name_of(relay, nodes or {})}")
     if link.get("degraded"):
         parts.append("degraded")
     if link.get("blocked"):
@@ -71,7 +81,7 @@ def round_trip(link: Any, nodes: Mapping[str, Any] | None = None) -> str:
     return ", ".join(parts)
 
 
-def lost_with(losses: dict[str, Any], nodes: dict[str, Any], *, verbose: bool = True) -> list[str]:
+def lost_with(losses: dict[str, LostModels], nodes: Nodes, *, verbose: bool = True) -> list[str]:
     """Which models stop without each node that cannot be spared, and why. Only `verbose` names layers."""
     lines: list[str] = []
     for node_id, loss in losses.items():
@@ -99,7 +109,7 @@ def loss_section(lines: Iterable[str]) -> Group:
     return Group("", Text("If a laptop is lost", style="bold"), *items)
 
 
-def lost_already(lost_layers: dict[str, Any]) -> list[str]:
+def lost_already(lost_layers: dict[str, list[tuple[int, int]]]) -> list[str]:
     """For each model of which layers are lost: which ones, and what to do."""
     from meshinfer.planning.reports.preview_texts import layers_lost
 
@@ -116,7 +126,7 @@ def without_cpu_name(devices: str) -> str:
     return printable(re.sub(r"\bCPU \(.*\)", "CPU", devices))
 
 
-def interruption_lines(interruptions: Iterable[Any], home: Path | None = None) -> list[Text]:
+def interruption_lines(interruptions: Iterable[InterruptionAnswer], home: Path | None = None) -> list[Text]:
     """What the loss of a node means for each model, from `interruptions` of GET /instance."""
     texts = (with_home(each["text"], home) for each in interruptions)
     return [Text(printable(text), style="yellow") for text in texts]
@@ -136,12 +146,12 @@ def short(node_id: str) -> str:
     return f"…{node_id[-8:]}"
 
 
-def name_of(node_id: str, nodes: dict[str, Any]) -> str:
+def name_of(node_id: str, nodes: Mapping[str, Named]) -> str:
     node = nodes.get(node_id)
     return printable(node["name"]) if node else short(node_id)
 
 
-def route(preview: Any, nodes: dict[str, Any]) -> str:
+def route(preview: Mapping[str, Any], nodes: Mapping[str, Named]) -> str:
     """The nodes and their layers, in pipeline order. Nodes that share the same layers are joined by `+`."""
     stages: dict[tuple[int, int], list[str]] = {}
     for seat in preview["seats"]:
@@ -151,7 +161,7 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
     return " → ".join(f"{' + '.join(names)} {layers[0][0]}–{layers[-1][1] - 1}" for names, layers in runs)
 
 
-def going_on(failover: Any) -> str:
+def going_on(failover: FailoverAnswer) -> str:
     """How a model runs after a failover, such as "goes on from disk at about 4 tokens/s, up to 90,000 tokens"."""
     rate, disk = failover.get("tokens_per_second"), failover.get("from_disk")
     speed = f" at about {format_rate(rate)} tokens/s" if rate else " at a speed that is not measured yet"

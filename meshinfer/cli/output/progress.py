@@ -18,6 +18,7 @@ from meshinfer.cli.output.terminal import err, printable
 if TYPE_CHECKING:
     from rich.progress import Task
 
+    from meshinfer.api.admin.schemas import AwaitedNode, InstanceAnswer
     from meshinfer.models import progress as job
 
 _FIGURES_COLUMNS = 44
@@ -96,19 +97,19 @@ def transfer_text(transfer: dict[str, Any]) -> str:
     return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
 
 
-def waiting_text(model_id: str, awaited: Iterable[Any]) -> str:
+def waiting_text(model_id: str, awaited: Iterable[AwaitedNode]) -> str:
     """`waiting for ben`, from `waiting_for` of GET /instance. Empty if the model waits for no node."""
     names = [printable(each["name"]) for each in awaited if model_id in each["model_ids"]]
     return f"waiting for {' and '.join(names)}" if names else ""
 
 
-def load_text(instance: dict[str, Any]) -> str:
+def load_text(instance: InstanceAnswer) -> str:
     """`31%, 4 min left`."""
     seconds = instance.get("seconds_left")
     return f"{instance['progress']:.0%}{f', {format_wait(seconds)} left' if seconds else ''}"
 
 
-def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
+def loading_text(instance: InstanceAnswer, url: str, api_key: str) -> str:
     """`loading MODEL · 31%, 4 min left · ben gets 9.42 GiB`. Without a terminal, the line stays the same."""
     if instance["state"] == "broken":  # the waiting request triggers the repair
         return f"repairing {instance['model_id']} …"
@@ -118,7 +119,7 @@ def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
     return " · ".join((text, load_text(instance), *_last_to_arrive(instance, url, api_key)))
 
 
-def _last_to_arrive(instance: dict[str, Any], url: str, api_key: str) -> list[str]:
+def _last_to_arrive(instance: InstanceAnswer, url: str, api_key: str) -> list[str]:
     """The node that will have to wait longest for its files of this model; empty if none is known."""
     try:
         transfers = get(url, api_key, "/models").get("transfers", [])

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING
 
 from meshinfer.cli.output.terminal import printable
 from meshinfer.models.catalogue import companion_of, held_as, pull_for_drafts
 from meshinfer.models.sources.quantisations import typed_name
 from meshinfer.topology.speculation import NO_ROLLBACK, NOT_FASTER, NOT_LOADED, SEVERAL_SESSIONS, SWITCHED_OFF
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.plan_schemas import PlacementAnswer
+    from meshinfer.api.admin.schemas import InstanceAnswer
 
 _OBSTACLES = {
     SWITCHED_OFF: "a node has the setting speculative_decoding off",
@@ -19,7 +23,7 @@ _OBSTACLES = {
 }
 
 
-def drafts_text(instance: Any) -> str:
+def drafts_text(instance: InstanceAnswer) -> str:
     """Each source of draft tokens with its acceptance rate, and why one is missing. Empty if the agent does not say."""
     if not (report := instance.get("speculation")):
         return ""
@@ -33,12 +37,12 @@ def drafts_text(instance: Any) -> str:
         return printable(f"none; {why}")
     if len(sources) == 1:
         return printable(f"prompt lookup only{lookup}; {why or 'no draft model is placed'}")
-    name = drafter if placement.get("mtp") else placement["draft"]
+    name = drafter if placement.get("mtp") else placement.get("draft")
     both = f"{name}{_acceptance(report['model_accepted'], report['model_proposed'])}, prompt lookup{lookup}"
     return printable(f"{both}; {why}" if why else both)
 
 
-def drafts_advice(instance: Any, held: Collection[str] | None = None) -> str:
+def drafts_advice(instance: InstanceAnswer, held: Collection[str] | None = None) -> str:
     """What would add a missing source of draft tokens, if the mesh has the `held` models. Empty if there is nothing to do."""
     if not (report := instance.get("speculation")):
         return ""
@@ -64,5 +68,5 @@ def _acceptance(accepted: int, proposed: int) -> str:
     return f" ({accepted / proposed:.0%} accepted)" if proposed else ""
 
 
-def _has_expert_slots(placement: Any) -> bool:
+def _has_expert_slots(placement: PlacementAnswer) -> bool:
     return any(seat.get("offload", {}).get("expert_slots") for seat in placement["seats"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import httpx
 import pytest
@@ -18,13 +18,24 @@ from pydantic import TypeAdapter
 from starlette.applications import Starlette
 from starlette.routing import Route
 
+from meshinfer.api.admin.plan_schemas import (
+    FailoverAnswer,
+    PlacementAnswer,
+    PredictionAnswer,
+    PreviewAnswer,
+    RemarkAnswer,
+)
+from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.api.app import make_app
 from meshinfer.api.http.protocols import error_body
 from meshinfer.api.spec.openapi import document
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
+from meshinfer.planning.plan import Failover
+from meshinfer.planning.reports.slow_nodes import NodeRemark
 from meshinfer_testing.backend import FakeBackend
 from tests.api.api_server import ASK, MODEL, running
+from tests.planning.test_embedders import MAC, PC, SMALL, preview
 
 RELEASED_SCHEMAS = {
     "anthropic_request": "AnthropicMessage Format MessagesBody OutputConfig Thinking TokenCount ToolChoice",
@@ -164,11 +175,24 @@ async def test_answers_have_the_described_form(tmp_path: Path) -> None:
                 for path in ("/instance", "/instance/{instance_id}", "/state", "/topology", "/models")
             ),
             *(("GET", path, None) for path in ("/topology/losses", "/v1/models", "/pulls", "/node_id", "/readyz")),
+            ("GET", f"/instance/previews?model_id={MODEL}", None),
             ("POST", "/invitation", None),
             ("DELETE", "/instance/{instance_id}", None),
         ):
             answer = await server.http(method, path.replace("{instance_id}", instance), json=body)
-            about = described["paths"][path][method.lower()]["responses"][str(answer.status_code)]
+            about = described["paths"][path.partition("?")[0]][method.lower()]["responses"][str(answer.status_code)]
             schema = {**about["content"]["application/json"]["schema"], "components": described["components"]}
             assert len(schema) > 1, path
             validator_for(schema).validate(answer.json())
+
+
+def test_real_plans_have_the_fields_that_the_cli_reads() -> None:
+    best = json.loads(json.dumps(preview_to_json(SMALL.model_id, preview(SMALL, MAC, PC))))[0]
+    TypeAdapter(PreviewAnswer).validate_python(best)
+    for kind, value in ((PlacementAnswer, best["placement"]), (PredictionAnswer, best["prediction"])):
+        TypeAdapter(get_args(kind)[0]).validate_python(value, strict=True)
+
+
+@pytest.mark.parametrize(("kind", "source"), [(FailoverAnswer, Failover), (RemarkAnswer, NodeRemark)])
+def test_the_cli_reads_only_fields_of_the_dataclass(kind: Any, source: type) -> None:
+    assert get_args(kind)[0].__annotations__.keys() <= source.__annotations__.keys()
