@@ -279,33 +279,31 @@ def _work(
     began = time.monotonic()
     load.placement.validate()
     seat = _seat(load)
-    stepper = engine.load(
+    stage = engine.load(
         load,
         lambda done, total, following: agent.send(Loading(done, total, following)),
         lambda: not files_stored.is_set(),
     )
-    assert isinstance(stepper, PipelineStage), "an engine's stage must derive from PipelineStage"
-    messages.stage = stepper
-    memory = stepper.read_memory()
-    agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))
-    size = str(stepper.vocab_size)
+    assert isinstance(stage, PipelineStage), "an engine's stage must derive from PipelineStage"
+    messages.stage = stage
+    memory = stage.read_memory()
+    agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stage.block_format))
+    size = str(stage.vocab_size)
     # -P as for the runner itself: do not import modules from the current directory.
     command = (sys.executable, "-P", "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", size)
     grammars = GrammarProcess((*command, load.model_path), mailbox.put)
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
-        # All-reduce hides which rank has computed a NaN.
-        loop = SeatLoop(
-            load, stepper, mailbox, progress, agent.send, grammars, watch=watch if seat.ranks == 1 else None
-        )
-        _use_disk(stepper, load)  # only now: llama.cpp takes another KV format with the loop's limits
+        # Tensor groups get no NaN watch: all-reduce hides which rank computed it.
+        loop = SeatLoop(load, stage, mailbox, progress, agent.send, grammars, watch=watch if seat.ranks == 1 else None)
+        _use_disk(stage, load)  # after the loop sets its limits, which can change llama.cpp's KV format
         try:
             rebind = loop.run()
         except SeatStopped:
-            stepper.keep_sessions()
-            if stepper.writer:
-                stepper.writer.flush(FLUSH_SECONDS)
+            stage.keep_sessions()
+            if stage.writer:
+                stage.writer.flush(FLUSH_SECONDS)
             agent.end_process(0)
         load = _rebound(load, rebind)
         del loop  # frees its buffers before the next epoch's are allocated
@@ -346,12 +344,12 @@ def _rebound(before: LoadSeat, rebind: Rebind) -> LoadSeat:
     return after
 
 
-def _use_disk(stepper: PipelineStage, load: LoadSeat) -> None:
+def _use_disk(stage: PipelineStage, load: LoadSeat) -> None:
     """Connect a stage to the node's store. Another epoch may have another KV format."""
-    before = stepper.disk
-    if load.cache_path and stepper.block_format and not (before and before.kind.format == stepper.block_format):
+    before = stage.disk
+    if load.cache_path and stage.block_format and not (before and before.kind.format == stage.block_format):
         store = before.store if before else BlockStore(Path(load.cache_path))
-        stepper.use_disk(DiskCache.of_seat(store, load, stepper.block_format))
+        stage.use_disk(DiskCache.of_seat(store, load, stage.block_format))
 
 
 def _seat(load: LoadSeat) -> Seat:

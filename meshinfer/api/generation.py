@@ -63,9 +63,12 @@ _MOST_WARNINGS = 8
 class Generation:
     """One client's request."""
 
+    request: GenerationInput
+    """As the client sent it, and after the preparation as it was rendered."""
+
     def __init__(
         self,
-        ask: GenerationInput,
+        request: GenerationInput,
         request_id: str,
         backend: Backend,
         library: TextLibrary,
@@ -77,16 +80,16 @@ class Generation:
         context: RequestContext | None = None,
     ) -> None:
         """`request_id` has 32 hex digits and is also the first session's id."""
-        self.ask = replace(ask, truncates=True) if ask.may_truncate and settings.truncate_chats else ask
-        self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(ask.answers))
-        self.concurrent_sessions = min(ask.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
+        self.request = replace(request, truncates=True) if request.may_truncate and settings.truncate_chats else request
+        self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(request.answers))
+        self.concurrent_sessions = min(request.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
         """The most sessions that run at the same time."""
         self.model: TextSide | None = None
         """Set before the first `TextPiece` is reported."""
-        self.context = context or RequestContext(given=ask.sampling)
+        self.context = context or RequestContext(given=request.sampling)
         self.client_key_id: Final = client_key_id
         """See `Preparation.client_key_id`."""
-        self.progress = RequestProgress(request_id, ask.model_id, trio.current_time(), client_key_id=client_key_id)
+        self.progress = RequestProgress(request_id, request.model_id, trio.current_time(), client_key_id=client_key_id)
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = settings
         self._random_bits = random_bits
@@ -96,7 +99,7 @@ class Generation:
         self._cached_tokens = 0
         self._dropped_messages = 0
         self._is_from_disk = False
-        self.warnings = list(ask.warnings)
+        self.warnings = list(request.warnings)
         """All so far, the oldest first."""
         self._answers: list[TextAnswer] = []
 
@@ -128,10 +131,10 @@ class Generation:
                     for index in range(len(prepared.requests)):
                         await free.acquire()
                         nursery.start_soon(self._run_completion, index, prepared, report, free)
-                if self.ask.keep_alive_seconds is not None:
-                    await self._backend.keep_loaded(self.ask.model_id, self.ask.keep_alive_seconds)
-                if self.ask.unload:
-                    await unload_idle(self._backend, self.ask.model_id)
+                if self.request.keep_alive_seconds is not None:
+                    await self._backend.keep_loaded(self.request.model_id, self.request.keep_alive_seconds)
+                if self.request.unload:
+                    await unload_idle(self._backend, self.request.model_id)
         except trio.TooSlowError:
             return DeadlineExceeded(
                 f"no complete response after {deadline:.0f} s", do="request fewer tokens, or try again"
@@ -144,22 +147,22 @@ class Generation:
                 # The context has shrunk since the prompt was checked. Clients compact only after this error.
                 lengths = self._prompt_tokens, ours.lengths[1] - 1
                 return ContextExceeded(
-                    prompt_param(self.ask), ours.what, do=ours.do, prompt_tokens=lengths, **ours.facts
+                    prompt_param(self.request), ours.what, do=ours.do, prompt_tokens=lengths, **ours.facts
                 )
             return ours
         return "complete"
 
     async def _read_images(self, report: trio.MemorySendChannel[GenerationEvent]) -> LaidOutImages:
         """Decode the images, and ask the vision encoder for their tokens. That may wait until the model is loaded."""
-        sources = list(sources_in(self.ask.messages))
+        sources = list(sources_in(self.request.messages))
         if not sources:
             return ()
-        card = await self._backend.model_card(self.ask.model_id)
-        needed = [part.param for part in question_parts(self.ask.messages)]
+        card = await self._backend.model_card(self.request.model_id)
+        needed = [part.param for part in question_parts(self.request.messages)]
         reason = f"{card.model_id} does not accept images"
         if card.vision is not None:
             read = await self._images.read(sources, set(needed), self.warnings.append)
-            self.ask = replace(self.ask, messages=without_unreadable(self.ask.messages, map(bool, read)))
+            self.request = replace(self.request, messages=without_unreadable(self.request.messages, map(bool, read)))
             try:
                 return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
             except (NoRoom, MissingExtra) as error:
@@ -172,14 +175,14 @@ class Generation:
                 f"'{needed[0]}' is an image, and {reason}",
                 do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
             )
-        self.warnings += (left_out(source.param, reason) for source in sources_in(self.ask.messages))
-        self.ask = replace(self.ask, messages=without_images(self.ask.messages))
+        self.warnings += (left_out(source.param, reason) for source in sources_in(self.request.messages))
+        self.request = replace(self.request, messages=without_images(self.request.messages))
         return ()
 
     async def _lay_out(
         self, images: Sequence[Image], card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]
     ) -> LaidOutImages:
-        workload = workload_of(self.ask, card, self._settings)
+        workload = workload_of(self.request, card, self._settings)
         sizes = [(image.width, image.height) for image in images]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_loading, card, report)
@@ -213,7 +216,7 @@ class Generation:
 
     async def _prepare(self, images: LaidOutImages) -> PreparedSessions:
         steps = await Preparation.of(
-            self.ask,
+            self.request,
             images,
             self.context,
             client_key_id=self.client_key_id,
@@ -224,21 +227,25 @@ class Generation:
         )
         self.warnings += steps.template_warnings()
         tokenised = await steps.tokenise()
-        self.ask = tokenised.request
+        self.request = tokenised.request
         self._prompt_tokens = self.progress.prompt_tokens = tokenised.token_count
         self._metrics.prompt_tokens(tokenised.token_count)
         steps.check(tokenised.prompts)
         # An own model's examples are dropped first, and the client has not sent them.
         self._dropped_messages = max(0, tokenised.prompts[0].dropped_messages - steps.example_count)
         self.warnings += await steps.explain_cache_miss(tokenised)
-        if self.ask.prompts and self.ask.thinking_budget is not None and "thinking_budget" in self.context.given:
+        if (
+            self.request.prompts
+            and self.request.thinking_budget is not None
+            and "thinking_budget" in self.context.given
+        ):
             self.warnings.append(left_out("thinking_budget", "only a chat has reasoning"))
         return await steps.sessions(tokenised, self.session_ids)
 
-    def _generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
-        if request.emitted_ids:  # a cancellation must find this session too
-            self.session_ids += (request.session_id,)
-        return self._backend.generate(request)
+    def _generate(self, session: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
+        if session.emitted_ids:  # a cancellation must find this session too
+            self.session_ids += (session.session_id,)
+        return self._backend.generate(session)
 
     async def _run_completion(
         self,
@@ -248,7 +255,7 @@ class Generation:
         free: trio.Semaphore,
     ) -> None:
         echo = prepared.echoes[index]
-        if self.ask.max_new_tokens == 0:
+        if self.request.max_new_tokens == 0:
             await report.send(TextPiece(index, TextDelta(echo)))
             await report.send(Ended(index, "length", None))
         else:
@@ -258,26 +265,26 @@ class Generation:
     async def _run_session(
         self,
         index: int,
-        request: GenerateRequest,
+        session: GenerateRequest,
         prepared: PreparedSessions,
         echo: str,
         report: trio.MemorySendChannel[GenerationEvent],
     ) -> None:
-        tools = self.ask.tools
+        tools = self.request.tools
         answer = TextAnswer(
             prepared.model,
             prepared.stops,
-            channels=not (self.ask.prompts or self.ask.exact_prompt),
-            prompt_ids=request.prompt_ids,
+            channels=not (self.request.prompts or self.request.exact_prompt),
+            prompt_ids=session.prompt_ids,
             tools=tools.definitions if tools and tools.usable else (),
             parallel_calls=tools is None or tools.parallel,
-            stop_token_ids=request.stop_token_ids,
-            continues=bool(self.ask.prompts) or self.ask.continues_response or prepared.model.has_bare_template,
-            streams_calls=self.ask.streams_calls,
-            has_grammar=bool(request.grammar),
+            stop_token_ids=session.stop_token_ids,
+            continues=bool(self.request.prompts) or self.request.continues_response or prepared.model.has_bare_template,
+            streams_calls=self.request.streams_calls,
+            has_grammar=bool(session.grammar),
         )
         self._answers.append(answer)
-        check = OutputCheck(self.ask, self.warnings.append)
+        check = OutputCheck(self.request, self.warnings.append)
         started_at = loaded_at = trio.current_time()
         first_token_at: float | None = None
         token_times = list[float]()
@@ -285,7 +292,7 @@ class Generation:
         helpers: tuple[NodeId, ...] = ()
         drafts: DraftCounts | None = None
         with self._metrics.session() as clock:
-            async with within_budget(self._generate, request, prepared.thinking_budget, answer) as events:
+            async with within_budget(self._generate, session, prepared.thinking_budget, answer) as events:
                 while True:
                     event = self.progress.rising(await events.receive())
                     self.progress.note(event)
@@ -298,9 +305,9 @@ class Generation:
                             self._completion_tokens += 1
                             if event.drafts:
                                 drafts = event.drafts + (drafts or DraftCounts())
-                            if index % self.ask.choices == 0:  # further choices have the same prompt
+                            if index % self.request.choices == 0:  # further choices have the same prompt
                                 self._cached_tokens += event.cached_tokens
-                            if self.ask.exact_prompt:
+                            if self.request.exact_prompt:
                                 token_times.append(trio.current_time())
                             delta = answer.push(event)
                         case Finished(reason, node_ids):
@@ -325,7 +332,7 @@ class Generation:
                         break
             await check.finish(answer, reason)
             if reason == "malformed_call":
-                log.warning("%s wrote a malformed tool call, which ends its response", request.model_id)
+                log.warning("%s wrote a malformed tool call, which ends its response", session.model_id)
             # After the session has ended, so that its memory is free before the client sends its next request.
             ended_at = trio.current_time()
             timing = Timing(
@@ -339,14 +346,14 @@ class Generation:
                 drafts,
                 helpers,
             )
-            if prepared.next_turn and (prefill := prepared.next_turn.prefill(request, reason, node_ids)):
+            if prepared.next_turn and (prefill := prepared.next_turn.prefill(session, reason, node_ids)):
                 self._backend.prefill_when_idle(prefill)
             await report.send(Ended(index, reason, answer.stop, timing))
 
     def _warn_of_disk(self) -> None:
         if not self._is_from_disk:
             self._is_from_disk = True
-            texts = (each.text for each in self._backend.interruptions() if each.model_id == self.ask.model_id)
+            texts = (each.text for each in self._backend.interruptions() if each.model_id == self.request.model_id)
             self.warnings.append(next(texts, FROM_DISK))
 
     def _names_of(self, node_ids: tuple[NodeId, ...]) -> tuple[str, ...]:

@@ -97,7 +97,7 @@ class InferenceApi:
         ]
 
     def _endpoint(self, path: str, adapt: Adapter) -> Callable[[Request], Awaitable[GenerationResponse]]:
-        is_whole = path not in ("/v1/responses", "/api/generate")  # these may refer to a long conversation
+        is_self_contained = path not in ("/v1/responses", "/api/generate")  # these may refer to a long conversation
 
         # The docstring and the description of the adapter are those of the endpoint.
         @wraps(adapt, assigned=("__doc__",))
@@ -112,16 +112,15 @@ class InferenceApi:
             request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
             own_name, key_id = name if model and model.own else "", client_key_id(request)
             facts = RequestFacts(request_id, int(time.time()), as_delta, name, own_name, key_id)
-            if is_whole and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
+            if is_self_contained and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
                 generation_input, dialect = adapt(body, facts)
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
                 generation_input, dialect = await trio.to_thread.run_sync(adapt, body, facts)
             if key_id:
                 if generation_input.unload:
                     raise needs_owner("unload a model")
-                generation_input = replace(
-                    generation_input, keep_alive_seconds=None
-                )  # apps send one with every request
+                # Ignored instead of refused, because apps send it with every request.
+                generation_input = replace(generation_input, keep_alive_seconds=None)
             if model:
                 generation_input = replace(generation_input, model_id=model.model_id)
                 await self._provide(model, generation_input, may_store=not key_id)

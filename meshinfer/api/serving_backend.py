@@ -232,8 +232,8 @@ class ServingBackend:
     async def previews(
         self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
     ) -> Preview:
-        ask = Place(model_id, workload, constraints, replaces=replaces)
-        preview = await self._serving.planner_client.eviction.preview(ask)
+        request = Place(model_id, workload, constraints, replaces=replaces)
+        preview = await self._serving.planner_client.eviction.preview(request)
         return await with_losses(self._this_node, preview, self._waits.absences())
 
     async def losses(self) -> MeshLosses:

@@ -26,6 +26,8 @@ BLOCK_TOKENS = 128
 """Part of the stored format. A failover computes the unfinished block again; smaller blocks mean more files."""
 
 Digest = Annotated[bytes, sized(0, 32)]
+_COMPARED_TOKENS = 256
+"""Tokens that `shared_length` compares at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,3 +121,13 @@ class BlockNames:
         parent = self._digests[start // BLOCK_TOKENS] or self.salt.encode()
         parent = parent.ljust(32, b"\0")
         return hashlib.sha256(parent + tokens).digest()
+
+
+def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Length of the common prefix. Both must be lists, or both tuples."""
+    most = min(len(one), len(other))
+    for start in range(0, most, _COMPARED_TOKENS):
+        end = min(start + _COMPARED_TOKENS, most)
+        if one[start:end] != other[start:end]:
+            return next(index for index in range(start, end) if one[index] != other[index])
+    return most

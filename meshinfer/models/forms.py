@@ -92,8 +92,18 @@ def chosen_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
     refusal = "" if choice.fits or form.model_id in at_hand else _refusal(alias, form.size_bytes, topology)
     needs_disk = form == mlx and form.active_weights and not choice.fits
     suits_disk = not needs_disk or bool(slot_counts(form.estimated_card(), topology.nodes))
-    terms = about, note, fallback_id, choice.needs_llama, refusal, suits_disk
-    return ChosenForm(alias, form.name, form.model_id, form.size_bytes, *terms)
+    return ChosenForm(
+        alias,
+        form.name,
+        form.model_id,
+        form.size_bytes,
+        about,
+        note,
+        fallback_id,
+        choice.needs_llama,
+        refusal,
+        suits_disk,
+    )
 
 
 def _refusal(alias: str, size_bytes: int, topology: Topology) -> str:

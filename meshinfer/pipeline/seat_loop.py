@@ -109,11 +109,11 @@ class SeatLoop:
 
     Args:
         load: the seat and its instance.
-        stepper: the loaded layers.
+        stage: the loaded layers.
         mailbox: everything from other threads.
         progress: the counters that heartbeats report, and the clock.
         tell: sends a message to the agent, without waiting.
-        grammars: of the sessions that are sampled here. Without them, answers cannot be held to a grammar.
+        grammars: of the sessions that are sampled here. Without them, constrained decoding is refused.
         sleep: blocks this thread for some seconds.
         exchange: connects the ranks of a group.
         watch: checks the results.
@@ -122,7 +122,7 @@ class SeatLoop:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: PipelineStage,
+        stage: PipelineStage,
         mailbox: Mailbox,
         progress: RunnerCounters,
         tell: Callable[[RunnerMessage], None],
@@ -135,7 +135,7 @@ class SeatLoop:
         self._watch = watch
         self._now, self._sleep, self._exchange = progress.clock, sleep, exchange
         self._load = load
-        self._stepper = stepper
+        self._stage = stage
         self._mailbox = mailbox
         self._progress = progress
         progress.weight_bytes = load.weight_bytes
@@ -149,9 +149,9 @@ class SeatLoop:
         self._other_ranks = [other for other in stages[index] if other != own]
         self._following = stages[index + 1] if self._leads and index < last else ()
         """The seats of the next stage."""
-        stepper.set_stage(index, last + 1)
+        stage.set_stage(index, last + 1)
         concurrency, context_tokens = load.placement.concurrency, load.placement.context_tokens
-        stepper.set_limits(
+        stage.set_limits(
             max_rows=concurrency,
             max_tokens=max_step_tokens(load),
             context_tokens=context_tokens,
@@ -159,17 +159,17 @@ class SeatLoop:
         )
         self._scheduler = self._new_scheduler() if own == 0 else None
         self._last_stage = (
-            LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
+            LastStage(self._send_record, stage.vocab_size, concurrency, grammars, stage.sampler)
             if own == stages[last][0]
             else None
         )
-        self._prefills = PrefillWorker(load, stepper, progress, watch)
+        self._prefills = PrefillWorker(load, stage, progress, watch)
         self._neighbours = Neighbours(load, mailbox)
-        stepper.set_exchange(None)  # that of an earlier epoch
+        stage.set_exchange(None)  # that of an earlier epoch
         self._origin_channels: dict[str, Channel] = {}
         """Open channels to origins, by the fingerprint of their certificates."""
         self._held: list[tuple[Channel, RunnerRecord]] | None = None
-        """While a step is finished: records that are sent after the answer to the first stage, which waits for it."""
+        """Records to origins, held until the step's answer is sent: the first stage waits for that answer."""
         self._step = 0
         """Number of the last step that arrived."""
         self._early: list[Frame] = []
@@ -179,7 +179,7 @@ class SeatLoop:
         self._refreshed_at = 0.0
 
     def _new_scheduler(self) -> Scheduler:
-        return Scheduler(self._load, self._stepper, ImageEncoding(self._stepper, self._progress.encoding), self._now)
+        return Scheduler(self._load, self._stage, ImageEncoding(self._stage, self._progress.encoding), self._now)
 
     @property
     def scheduler(self) -> Scheduler | None:
@@ -199,7 +199,7 @@ class SeatLoop:
         except _Rebound as rebound:
             self._drop_sessions(f"the instance goes on as epoch {rebound.message.epoch}")
             self._neighbours.close_engine_channel("its epoch is over")
-            self._stepper.keep_sessions()  # the channels' writer threads tell the origins meanwhile
+            self._stage.keep_sessions()  # the channels' writer threads tell the origins meanwhile
             self._neighbours.close_channels("its epoch is over")
             for origin in self._origin_channels.values():
                 origin.finish("its epoch is over")  # after the `SessionFailed` records that are still queued
@@ -215,19 +215,19 @@ class SeatLoop:
                 self._handle(mail)
                 handled += 1
             if not self._prefills.work(scheduler) and scheduler is not None and scheduler.has_work:
-                take_turn(scheduler, self._stepper, self._run_step, self._wait, self._now)
+                take_turn(scheduler, self._stage, self._run_step, self._wait, self._now)
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:  # from this seat's own step; `_receive` handles errors in others' frames
             self._break(PipelineBroken("activations", self._load.seat_index, f"its own step failed: {error}"))
-            # Its record of some session must be wrong: drop all of them, so that resumed sessions start from nothing.
-            self._stepper.clear()
+            # Some session's state is inconsistent. Drop all, so that resumed sessions prefill from the start.
+            self._stage.clear()
         self._refresh()
 
     def _write_while_idle(self) -> float:
         """Let the writer catch up by a block. Returns how long to wait for a message."""
-        writer = self._stepper.writer
-        if writer is None or not writer.has_ended or self._stepper.sessions.positions():
+        writer = self._stage.writer
+        if writer is None or not writer.has_ended or self._stage.sessions.positions():
             return IDLE_SECONDS
         if writer.catch_up(self._now()):
             return 0
@@ -246,7 +246,7 @@ class SeatLoop:
         mail = self._mailbox.take(0)
         if mail is None and timeout_seconds:
             if not self._is_alone:
-                self._stepper.build_ahead()  # the other stages compute now
+                self._stage.build_ahead()  # the other stages compute now
             mail = self._mailbox.take(timeout_seconds)
         return mail
 
@@ -268,7 +268,7 @@ class SeatLoop:
                     origin.end("its node has vanished")
             case ClearCache():
                 self._prefills.close(Refused("its prefix cache was cleared"))
-                self._stepper.sessions.forget_all()
+                self._stage.sessions.forget_all()
                 if self._scheduler is not None:
                     self._scheduler.images.forget_all()
             case GrammarPrepared():
@@ -302,18 +302,18 @@ class SeatLoop:
         if channel.role == "sums":
             pass  # `RankExchange` uses its connection
         elif channel.role == "activations" and not channel.dialled:
-            channel.start(self._stepper.max_payload_bytes, deliver, on_end, on_arrival)
+            channel.start(self._stage.max_payload_bytes, deliver, on_end, on_arrival)
         else:
             channel.start(0, deliver, on_end)
         if channel.role != "origin" and self._neighbours.is_complete:
             self._linked()
 
     def _linked(self) -> None:
-        self._stepper.sessions.count_down(self._now())
-        self._tell(Linked(self._load.epoch, self._stepper.block_format))
-        if not self._progress.prompt_tokens:  # this delays nobody: meanwhile the origins learn that the seat is ready
+        self._stage.sessions.count_down(self._now())
+        self._tell(Linked(self._load.epoch, self._stage.block_format))
+        if not self._progress.prompt_tokens:  # the warm-up overlaps with the gossip that the seat is ready
             self._warm_up()
-        self._neighbours.connect_group(self._stepper, self._progress, self._exchange)
+        self._neighbours.connect_group(self._stage, self._progress, self._exchange)
         if self._scheduler is not None:
             self._scheduler.expect(self._progress.prompt_seconds / self._progress.prompt_tokens)
         early, self._early = self._early, []
@@ -323,7 +323,7 @@ class SeatLoop:
     def _warm_up(self) -> None:
         self._refresh()  # the agent's time limit for the warm-up depends on the memory that this runner reports
         self._progress.begin_step(WARM_UP_TOKENS)
-        self._stepper.warm_up(WARM_UP_TOKENS)
+        self._stage.warm_up(WARM_UP_TOKENS)
         self._progress.end_step(decode=False)
 
     def _receive(self, channel: Channel, frame: Frame) -> None:
@@ -386,7 +386,7 @@ class SeatLoop:
         self._step = frame.step
         control = decode(StepControl, frame.control, MAX_CONTROL_BYTES[frame.kind])
         self._begin_step(control)
-        tokens, carried = self._stepper.accept(control, frame.tensors)
+        tokens, carried = self._stage.accept(control, frame.tensors)
         self._compute(frame.step, control, tokens, carried, frame.control, frame.tensors[:1])
 
     def _check_epoch(self, frame: Frame) -> None:
@@ -402,7 +402,7 @@ class SeatLoop:
         if self._is_alone:
             self._compute(step, control, tokens, (), b"", ())
         else:
-            encoded, tensors = encode(control), () if tokens is None else self._stepper.to_tensors([tokens])
+            encoded, tensors = encode(control), () if tokens is None else self._stage.to_tensors([tokens])
             self._neighbours.send_step(
                 self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors)
             )
@@ -411,8 +411,8 @@ class SeatLoop:
     def _begin_step(self, control: StepControl) -> None:
         progress = self._progress
         if control.recalls or control.restore:
-            self._stepper.token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
-        progress.begin_step(_tokens_of(control) if self._stepper.computes(control) else 0, control.context_tokens)
+            self._stage.token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
+        progress.begin_step(_tokens_of(control) if self._stage.computes(control) else 0, control.context_tokens)
 
     def _compute(
         self,
@@ -425,15 +425,15 @@ class SeatLoop:
     ) -> None:
         """Run the layers and send the result to the next stage, or the answer to the first one."""
         with self._neighbours.step():
-            forwarded, outputs = self._stepper.step(control, tokens, carried)
+            forwarded, outputs = self._stage.step(control, tokens, carried)
         if forwarded is not control:
             encoded = encode(forwarded)
         if not self._leads:
             pass
         elif self._last_stage is None:
-            activations = self._stepper.to_tensors(outputs, self._load.placement.activations)
+            activations = self._stage.to_tensors(outputs, self._load.placement.activations)
             if self._watch and len({count for _, _, count in control.rows}) == 1:  # padding may be NaN
-                self._watch.check(activations, lambda: self._stepper.to_tensors(carried))
+                self._watch.check(activations, lambda: self._stage.to_tensors(carried))
             frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
             self._neighbours.send_step(self._following, frame)
         elif self._scheduler is not None:
@@ -447,13 +447,13 @@ class SeatLoop:
                 held, self._held = self._held, None
                 for channel, record in held:
                     send_record(channel, record)
-        self._stepper.record()
-        is_decode = control.samples and not control.has_draft_tokens and self._stepper.computes(control)
+        self._stage.record()
+        is_decode = control.samples and not control.has_draft_tokens and self._stage.computes(control)
         self._progress.end_step(decode=is_decode, reads_all_weights=control.samples)
         if control.restore and not control.restore.collects:
             self._read_from_disk(control.restore)
-        if self._stepper.writer:
-            self._stepper.writer.after_step(control)
+        if self._stage.writer:
+            self._stage.writer.after_step(control)
         self._refresh()
 
     def _read_from_disk(self, restore: DiskRestore) -> None:
@@ -465,8 +465,8 @@ class SeatLoop:
             return self._now() < deadline and self._neighbours.end_of_epoch() is None
 
         progress.begin_step(0)
-        progress.restoring_bytes = max(1, self._stepper.sessions.cache_bytes(max(restore.positions)))
-        self._stepper.read_from_disk(restore, goes_on, self._now)
+        progress.restoring_bytes = max(1, self._stage.sessions.cache_bytes(max(restore.positions)))
+        self._stage.read_from_disk(restore, goes_on, self._now)
         progress.be_idle()
         self._refreshed_at = 0.0
 
@@ -475,17 +475,15 @@ class SeatLoop:
     ) -> StepAnswer:
         def check_logits() -> None:
             if self._watch:
-                self._watch.check(self._stepper.to_tensors([outputs]), lambda: self._stepper.to_tensors(carried))
+                self._watch.check(self._stage.to_tensors([outputs]), lambda: self._stage.to_tensors(carried))
 
         run_ahead = (
-            partial(submit_ahead, self._scheduler, self._stepper, control)
-            if self._scheduler and self._is_alone
-            else None
+            partial(submit_ahead, self._scheduler, self._stage, control) if self._scheduler and self._is_alone else None
         )
         answer = last_stage.finish_step(
             control, [] if tokens is None else tokens.tolist(), outputs, run_ahead, check_logits
         )
-        answer = with_draft_tokens(answer, control, self._stepper, last_stage)
+        answer = with_draft_tokens(answer, control, self._stage, last_stage)
         self._progress.tokens = last_stage.tokens
         return answer
 
@@ -521,7 +519,7 @@ class SeatLoop:
             self._sleep(REASON_FIRST_SECONDS)
         self._neighbours.close_channels("the pipeline is broken")
         self._neighbours.close_engine_channel("the pipeline is broken")
-        self._stepper.keep_sessions()  # last, because it takes some milliseconds
+        self._stage.keep_sessions()  # last, because it takes some milliseconds
 
     def _drop_sessions(self, why: str) -> None:
         self._prefills.close(Refused(why))
@@ -541,14 +539,14 @@ class SeatLoop:
         if now - self._refreshed_at < REFRESH_SECONDS:
             return
         self._refreshed_at = now
-        self._stepper.sessions.lapse(now)
+        self._stage.sessions.lapse(now)
         progress = self._progress
-        progress.recomputed_tokens = self._stepper.recomputed_tokens
-        progress.kept_bytes = self._stepper.sessions.size_bytes
-        memory = self._stepper.read_memory()
+        progress.recomputed_tokens = self._stage.recomputed_tokens
+        progress.kept_bytes = self._stage.sessions.size_bytes
+        memory = self._stage.read_memory()
         progress.active_bytes, progress.peak_engine_bytes = memory.active, memory.peak
-        progress.cache_bytes = self._stepper.cache_bytes
-        progress.cached_tokens = sum(self._stepper.sessions.positions().values())
+        progress.cache_bytes = self._stage.cache_bytes
+        progress.cached_tokens = sum(self._stage.sessions.positions().values())
 
     def _count_sessions(self) -> None:
         progress = self._progress
@@ -561,7 +559,7 @@ class SeatLoop:
         elif self._last_stage is not None:
             progress.sessions = self._last_stage.sessions
         else:
-            progress.sessions = self._stepper.batched_rows
+            progress.sessions = self._stage.batched_rows
 
 
 def _tokens_of(control: StepControl) -> int:

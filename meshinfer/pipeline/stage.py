@@ -42,7 +42,7 @@ from meshinfer.wire.images import MAX_BIDIRECTIONAL_TOKENS, PromptImage, check_i
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
 
 _CAN_READ = 1 << 30
-"""A tensor rank adds this to a length that it exchanges. Ranks of earlier releases do not, and take no part in a lookup on disk."""
+"""A flag in the lengths that tensor ranks exchange: this rank can look on disk. Ranks of earlier releases do not set it."""
 
 
 class PipelineStage(EngineStage):

@@ -83,9 +83,10 @@ class Problem:
         self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
         self._kv_cache: Literal["", KvFormat] = "" if constraints.kv_cache == "auto" else constraints.kv_cache
         self.kv_format: KvFormat = self._kv_cache or DEFAULT_KV_FORMAT
-        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
         self._snapshots = snapshots
-        self.stage_hosts = StageHosts(card, workload, *terms)
+        self.stage_hosts = StageHosts(
+            card, workload, self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
+        )
         self.terms = self.stage_hosts.terms
         self.strategy = constraints.strategy
         self.constraints = constraints
@@ -188,8 +189,8 @@ class Problem:
 
     @cached_property
     def _by_layer(self) -> StageHosts:
-        terms = self.prefill_chunk_tokens, self.activations, self._micro_batches
-        return StageHosts(self.card, self.workload, range(self.card.layer_count + 1), *terms)
+        bounds, chunk_tokens = range(self.card.layer_count + 1), self.prefill_chunk_tokens
+        return StageHosts(self.card, self.workload, bounds, chunk_tokens, self.activations, self._micro_batches)
 
     def group(self, members: Sequence[int]) -> StageHost:
         """These nodes as a tensor group."""

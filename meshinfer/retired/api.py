@@ -7,8 +7,13 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
+from starlette.requests import Request
+from starlette.types import ASGIApp, Receive, Scope, Send
+
 from meshinfer.api.generation import Generation, usual_context
+from meshinfer.api.images.parts import UNREADABLE, Content, ImageSource, attachment
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, mesh_name
+from meshinfer.api.security.client_keys import client_key_id, needs_owner
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
@@ -53,3 +58,28 @@ generation_given = _in_context("given")
 generation_dates = _in_context("dates")
 generation_recent_prompts = _in_context("recent_prompts")
 generation_told = _in_context("told")
+
+
+def closed_to_clients(app: ASGIApp) -> ASGIApp:
+    """Wrap a route that only the owner may use."""
+
+    async def checked(scope: Scope, receive: Receive, send: Send) -> None:
+        if client_key_id(Request(scope)):
+            raise needs_owner(f"use {scope['method']} {scope['path'][:128]}")
+        await app(scope, receive, send)
+
+    return checked
+
+
+def image_content(part: Mapping[str, Any], path: str, *, in_result: bool = False) -> Content:
+    """The content for a part of one of the `IMAGE_TYPES`.
+
+    Raises:
+        BadParameter: it has neither data nor a URL, and is not in a tool result.
+    """
+    (found,) = content = attachment(part, path, in_result=in_result)
+    if isinstance(found, ImageSource):
+        return content
+    if in_result:
+        return UNREADABLE
+    raise found.refusal

@@ -8,8 +8,11 @@ from collections.abc import Iterator, Sequence
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pieces import Piece
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.hub_gguf import gguf_headers
+from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.stored_pieces import StoredPieces
 from meshinfer.models.verification import VerifiedPieces
+from meshinfer.planning.model_card import ModelCard
 
 NICE = 10
 """The former priority of a pull. It starved on a busy machine."""
@@ -25,3 +28,11 @@ class PieceVerifier:
         """The pieces whose bytes are wrong or cannot be read."""
         card = stored.info.card
         return self._models[card.model_id, card.digest].verify(stored, pieces, watch)
+
+
+def describe_gguf(
+    repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
+) -> ModelCard:
+    """The card that the model will have after a pull, from the headers of its files. Raises as `gguf_headers`."""
+    with gguf_headers(repository, revision, files, watch) as (_, card, _):
+        return card

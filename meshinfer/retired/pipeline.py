@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from meshinfer.pipeline.scheduling.batching import Forward, MicroBatches
+from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.first_stage import FirstStage
 
@@ -44,3 +45,8 @@ def first_stage(self: Any) -> FirstStage | None:
         scheduler.__class__ = FirstStage
         vars(scheduler).update(_run_step=self._run_step, _wait=self._wait)
     return scheduler
+
+
+def added_seconds(self: StepTimes, draft_tokens: int, rollbacks: float) -> float:
+    """What draft tokens add to the time of a step, with this expected number of rollbacks."""
+    return (self.plain_seconds or 0.0) * (self.cost(draft_tokens, rollbacks) - 1)

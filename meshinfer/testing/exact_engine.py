@@ -18,9 +18,8 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import KvBlock, block_start
+from meshinfer.caches.blocks import KvBlock, block_start, shared_length
 from meshinfer.engine.interface import Activations, Array, CacheSize, LayerPrefill, MemoryReading, Sample, SampleInput
-from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_positions import indivisible

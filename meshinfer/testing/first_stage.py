@@ -45,10 +45,10 @@ class FirstStage(Scheduler):
 
     def turn(self) -> None:
         """Carry out the next action. Raises PipelineBroken if no session can continue."""
-        take_turn(self, self._stepper, self._run_step, self._wait, self._now)
+        take_turn(self, self._stage, self._run_step, self._wait, self._now)
 
     def send_layout(self, ask: AskLayout, channel: Channel) -> None:
         reply_with_layout(self, ask, channel)
 
     def run_ahead(self, control: StepControl, tokens: Array) -> None:
-        submit_ahead(self, self._stepper, control, tokens)
+        submit_ahead(self, self._stage, control, tokens)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from meshinfer.caches.blocks import shared_length
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.text.model import TextModel
 from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, local_mesh

@@ -346,8 +346,8 @@ class ControlApi(Endpoints):
     @route("DELETE", "/loads/{model_id:path}", answer=ForgottenLoad)
     async def _forget(self, request: Request) -> Response:
         """Do not load a model again after a restart of this node, and forget the options of its load."""
-        meant = await model_with_id(self._backend, name := request.path_params["model_id"])
-        model_id = meant.model_id if meant else ModelId(name)
+        resolved = await model_with_id(self._backend, name := request.path_params["model_id"])
+        model_id = resolved.model_id if resolved else ModelId(name)
         return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
 
     async def _with_form(self, options: _PlaceOptions) -> _PlaceOptions:
@@ -630,8 +630,8 @@ def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list
 
 async def _parse_model(backend: Backend, text: str, param: str) -> ModelId:
     with as_parameter(param):
-        meant = await model_with_id(backend, text)
-        return meant.model_id if meant else parse_model_name(text)
+        resolved = await model_with_id(backend, text)
+        return resolved.model_id if resolved else parse_model_name(text)
 
 
 def _parse_layers(text: str) -> int:

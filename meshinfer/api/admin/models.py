@@ -108,8 +108,8 @@ class PullingApi(Endpoints):
         listed_as = body.get("listed_as") or ("" if name == model_id else name)  # the page copies models by their ids
         if not isinstance(listed_as, str):
             raise BadParameter("listed_as", what_is("listed_as", listed_as), expected="a name")
-        if not listed_as and (meant := await known_model(self._backend, name)) and meant.found:
-            listed_as = meant.found.name
+        if not listed_as and (resolved := await known_model(self._backend, name)) and resolved.found:
+            listed_as = resolved.found.name
         keep_name = name_keeper(self._backend, listed_as)
         if background:
             pull = self._backend.pulls.begin(model_id, in_background=True, spread=spread, chosen=chosen)
@@ -150,8 +150,8 @@ class PullingApi(Endpoints):
     async def _cancel(self, request: Request) -> Response:
         """Cancel a pull. Pulling again continues where it stopped."""
         name, pulling = request.path_params["model"], [pull.model_id for pull in self._backend.pulls.all()]
-        meant = ModelNames(pulling, self._backend.registry.records).exact(name)
-        model_id = meant.model_id if meant else parse_model_name(name, pulling)
+        resolved = ModelNames(pulling, self._backend.registry.records).exact(name)
+        model_id = resolved.model_id if resolved else parse_model_name(name, pulling)
         named = request.query_params.get("node")
         node_id = node_named(self._backend.topology(), named, "node") if named else self._backend.node_id
         if not await self._backend.cancel_pull(model_id, node_id):
@@ -165,8 +165,8 @@ class PullingApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others. The response lists what remains."""
         name = request.path_params["model"]
-        meant = await model_with_id(self._backend, name) or MeantModel(parse_model_name(name))
-        return JSONResponse(await delete_named(self._backend, meant))
+        resolved = await model_with_id(self._backend, name) or MeantModel(parse_model_name(name))
+        return JSONResponse(await delete_named(self._backend, resolved))
 
 
 def model_name(given: Any) -> str:
@@ -191,8 +191,8 @@ def model_to_pull(backend: Backend, name: str) -> ModelId:
         UnknownModel: the short name is unknown. The message suggests similar ones.
     """
     names = names_in(backend)
-    meant = names.exact(name) or _meant_by_pull(names, name)
-    return meant.model_id if meant else resolve(name)
+    resolved = names.exact(name) or _meant_by_pull(names, name)
+    return resolved.model_id if resolved else resolve(name)
 
 
 def _meant_by_pull(names: ModelNames, name: str) -> MeantModel | None:
@@ -205,8 +205,10 @@ async def form_to_pull(backend: Backend, settings: Settings, name: str) -> Chose
     forms, names = forms_named(name), names_in(backend)
     if len(forms) < 2 or names.exact(name):
         return None
-    meant = await trio.to_thread.run_sync(_meant_by_pull, names, name)
-    if meant and not (meant.found and alias_of(meant.model_id)):  # a form in another store only counts in the choice
+    resolved = await trio.to_thread.run_sync(_meant_by_pull, names, name)
+    if resolved and not (
+        resolved.found and alias_of(resolved.model_id)
+    ):  # a form in another store only counts in the choice
         return None
     return (await _chosen_forms(backend, settings, [alias_of(forms[0].model_id)]))[0]
 
@@ -227,8 +229,8 @@ async def take_found_model(backend: Backend, name: object) -> None:
     Raises:
         MeshinferError: the same errors as a pull.
     """
-    if isinstance(name, str) and (meant := await known_model(backend, name)):
-        await import_if_needed(backend, meant)
+    if isinstance(name, str) and (resolved := await known_model(backend, name)):
+        await import_if_needed(backend, resolved)
 
 
 def follow_pull(
@@ -274,22 +276,22 @@ def follow_pull(
     )
 
 
-async def delete_named(backend: Backend, meant: MeantModel) -> DeletedModel:
+async def delete_named(backend: Backend, resolved: MeantModel) -> DeletedModel:
     """Delete a model's name, and its weights unless other names need them. Raises as `delete_model`."""
-    names, answer = names_in(backend), DeletedModel(model_id=meant.pulled_as or meant.name, deleted=True)
-    records, frees_weights = names.after_removal(meant)
+    names, answer = names_in(backend), DeletedModel(model_id=resolved.pulled_as or resolved.name, deleted=True)
+    records, frees_weights = names.after_removal(resolved)
     if frees_weights:
         try:
-            if remains := await delete_model(backend, meant.model_id):
+            if remains := await delete_model(backend, resolved.model_id):
                 answer["remains"] = remains
         except UnknownModel:  # the weights are gone, or a user has pulled them on another node
-            if not meant.own:
+            if not resolved.own:
                 raise
-            what = f"its weights; `meshinfer rm {meant.model_id}` there deletes them"
-            nodes = (node for each in backend.models() if each.model_id == meant.model_id for node in each.node_ids)
+            what = f"its weights; `meshinfer rm {resolved.model_id}` there deletes them"
+            nodes = (node for each in backend.models() if each.model_id == resolved.model_id for node in each.node_ids)
             answer["remains"] = [{"node_name": backend.topology().by_id[node].name, "what": what} for node in nodes]
-    elif meant.model_id in names.held:
-        answer["weights_kept_for"] = names.other_names(meant)
+    elif resolved.model_id in names.held:
+        answer["weights_kept_for"] = names.other_names(resolved)
     await backend.registry.put(records)
     return answer
 
@@ -350,8 +352,8 @@ class FetchingApi(Endpoints):
     async def _fetch(self, request: Request) -> ProgressLines:
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
-        meant = await model_with_id(self._backend, name)
-        model_id = (await import_if_needed(self._backend, meant)).model_id if meant else parse_model_name(name)
+        resolved = await model_with_id(self._backend, name)
+        model_id = (await import_if_needed(self._backend, resolved)).model_id if resolved else parse_model_name(name)
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}
 

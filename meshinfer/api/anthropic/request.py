@@ -138,8 +138,8 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
         max_tokens=parsed.max_tokens,
         thoughts="none" if not parsed.thinks or parsed.thinking is None else parsed.thinking.display or "shown",
     )
-    ask = to_input(parsed)
-    return replace(ask, warnings=(*unserved_warnings(body, _REPORTED), *ask.warnings)), dialect
+    request = to_input(parsed)
+    return replace(request, warnings=(*unserved_warnings(body, _REPORTED), *request.warnings)), dialect
 
 
 @described(body=MessagesBody, answer=TokenCount)
@@ -175,7 +175,7 @@ def to_input(body: MessagesBody) -> GenerationInput:
     answer_format = body.output_config.format or body.output_format
     warnings = hosted_tool_warnings(body.tools)
     messages = template_messages(body.system, body.messages, warnings)
-    ask = GenerationInput(
+    request = GenerationInput(
         model_id=model_id_of(body.model),
         messages=messages,
         warnings=tuple(warnings),
@@ -190,7 +190,7 @@ def to_input(body: MessagesBody) -> GenerationInput:
         answer_format=answer_format
         and AnswerFormat("json_schema", to_json(answer_format.schema_).decode(), is_strict=True),
     )
-    return with_sampling(ask, body)
+    return with_sampling(request, body)
 
 
 def _effort(body: MessagesBody) -> str | None:

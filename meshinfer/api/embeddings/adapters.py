@@ -178,8 +178,8 @@ def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
         }
         return object_with_list(fields, "embeddings", vectors_of(result, body.dimensions or None, normalised=True))
 
-    ask = _ollama_input(body, () if body.input == "" else _inputs(body.input), "input", body.truncate)
-    return replace(ask, wanted_dimensions=body.dimensions), write
+    request = _ollama_input(body, () if body.input == "" else _inputs(body.input), "input", body.truncate)
+    return replace(request, wanted_dimensions=body.dimensions), write
 
 
 @described(body=LegacyEmbedBody, answer=OllamaEmbedding)

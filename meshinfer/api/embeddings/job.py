@@ -104,8 +104,8 @@ class JobResources:
 class EmbeddingJob:
     """One client's request."""
 
-    def __init__(self, ask: EmbeddingInput, progress: RequestProgress, shared: JobResources) -> None:
-        self._ask, self._progress = ask, progress
+    def __init__(self, request: EmbeddingInput, progress: RequestProgress, shared: JobResources) -> None:
+        self._request, self._progress = request, progress
         self._shared, self._backend = shared, shared.backend
         self._model_id = ModelId(progress.model_id)
         self._loaded_at: float | None = None
@@ -114,23 +114,23 @@ class EmbeddingJob:
 
     async def run(self, client: str) -> Embedded:
         """`client`: see `EmbedRequest.client`. Raises a MeshinferError, also in an exception group."""
-        ask, started = self._ask, self._progress.started
+        request, started = self._request, self._progress.started
         card = await self._backend.model_card(self._model_id)
-        dimensions = require_task(card, ask.task).dimensions
-        if ask.least_dimensions > dimensions:
-            what = f"'dimensions' is {ask.least_dimensions}, and the vectors of {card.model_id} have {dimensions}"
+        dimensions = require_task(card, request.task).dimensions
+        if request.least_dimensions > dimensions:
+            what = f"'dimensions' is {request.least_dimensions}, and the vectors of {card.model_id} have {dimensions}"
             raise BadParameter("dimensions", what, expected=f"at most {dimensions}")
-        if ask.wanted_dimensions > dimensions:
+        if request.wanted_dimensions > dimensions:
             self._flagged[f"the vectors have only {dimensions}"].append("dimensions")
         data = b""
-        if ask.inputs:
+        if request.inputs:
             data = await self._embed(await self._tokenised(card), client)
-        elif ask.keep_alive_seconds == 0:
+        elif request.keep_alive_seconds == 0:
             await unload_idle(self._backend, self._model_id)
-        elif ask.task == "embed":
+        elif request.task == "embed":
             await self._embed((EmbedderInput((0,)),), client)  # any input loads the model
-        if ask.keep_alive_seconds is not None and (ask.inputs or ask.keep_alive_seconds):
-            await self._backend.keep_loaded(self._model_id, ask.keep_alive_seconds)
+        if request.keep_alive_seconds is not None and (request.inputs or request.keep_alive_seconds):
+            await self._backend.keep_loaded(self._model_id, request.keep_alive_seconds)
         now = trio.current_time()
         warnings = tuple(
             f"'{first}'{f' and {len(others)} more' if others else ''}: {what}"
@@ -141,30 +141,36 @@ class EmbeddingJob:
         )
 
     async def _tokenised(self, card: ModelCard) -> tuple[EmbedderInput, ...]:
-        ask, progress = self._ask, self._progress
+        request, progress = self._request, self._progress
         model = await self._shared.library.get(await self._backend.text_directory(self._model_id))
-        limit = min(card.max_context_tokens, ask.max_tokens or card.max_context_tokens)
+        limit = min(card.max_context_tokens, request.max_tokens or card.max_context_tokens)
         count = max(1, min(_BATCH_INPUTS, _BATCH_TOKENS // limit))
         inputs: list[EmbedderInput] = []
-        for start in range(0, len(ask.inputs), count):
+        for start in range(0, len(request.inputs), count):
             encode = partial(
-                _encode, ask, range(start, min(start + count, len(ask.inputs))), model, card, limit, self._flagged
+                _encode,
+                request,
+                range(start, min(start + count, len(request.inputs))),
+                model,
+                card,
+                limit,
+                self._flagged,
             )
             batch = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._shared.threads)
             inputs += batch
             progress.prompt_tokens += sum(len(each.token_ids) for each in batch)
             if progress.prompt_tokens > MAX_REQUEST_TOKENS:
-                what = f"'{ask.param}' has more than {MAX_REQUEST_TOKENS} tokens in total"
-                raise BadParameter(ask.param, what, do="divide it into several requests")
+                what = f"'{request.param}' has more than {MAX_REQUEST_TOKENS} tokens in total"
+                raise BadParameter(request.param, what, do="divide it into several requests")
         self._shared.metrics.prompt_tokens(progress.prompt_tokens)
         return tuple(inputs)
 
     async def _embed(self, inputs: tuple[EmbedderInput, ...], client: str) -> bytes:
-        request = EmbedRequest(SessionId(self._progress.request_id), self._model_id, inputs, client)
+        batch = EmbedRequest(SessionId(self._progress.request_id), self._model_id, inputs, client)
         data = b""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_loading)
-            data = await self._backend.embed(request)
+            data = await self._backend.embed(batch)
             nursery.cancel_scope.cancel()
         return data
 
@@ -181,7 +187,7 @@ class EmbeddingJob:
 
 
 def _encode(
-    ask: EmbeddingInput,
+    request: EmbeddingInput,
     indices: range,
     model: TextSide,
     card: ModelCard,
@@ -189,25 +195,27 @@ def _encode(
     flagged: defaultdict[str, list[str]],
 ) -> list[EmbedderInput]:
     """Tokenize and check some of the inputs, and add to `flagged`. Call this in a thread."""
-    given = ask.inputs[indices.start : indices.stop]
+    given = request.inputs[indices.start : indices.stop]
     encoded: Sequence[EncodedInput]
-    if ask.query is None:
-        _check_ids(ask, [each for each in given if not isinstance(each, str)], model, card)
-        encoded = model.encode_inputs(given, limit, ask.role)
+    if request.query is None:
+        _check_ids(request, [each for each in given if not isinstance(each, str)], model, card)
+        encoded = model.encode_inputs(given, limit, request.role)
     else:
-        encoded = model.encode_pairs(ask.query, [*map(str, given)], limit, ask.instruction, ask.document_tokens)
+        encoded = model.encode_pairs(
+            request.query, [*map(str, given)], limit, request.instruction, request.document_tokens
+        )
     unknown = [model.special_ids[name] for name in ("[UNK]", "<unk>") if name in model.special_ids]
     for index, each, (ids, _, tokens) in zip(indices, given, encoded, strict=True):
-        name = f"{ask.param}[{index}]" if len(ask.inputs) > 1 else ask.param
+        name = f"{request.param}[{index}]" if len(request.inputs) > 1 else request.param
         if not ids:
-            raise BadParameter(ask.param, f"'{name}' is empty", expected="a text")
-        if tokens > limit and not ask.truncates:
+            raise BadParameter(request.param, f"'{name}' is empty", expected="a text")
+        if tokens > limit and not request.truncates:
             what = f"the input length exceeds the context length: '{name}' has {tokens} tokens"  # Ollama's words
             do = f"divide '{name}' into shorter texts"
-            if ask.may_truncate:
+            if request.may_truncate:
                 do += f". To truncate such texts instead, {setting_remedy('truncate_embeddings', 'true')}"
             raise ContextExceeded(
-                ask.param, what, expected=f"at most {limit}", do=do, prompt_tokens=(tokens, limit - 1)
+                request.param, what, expected=f"at most {limit}", do=do, prompt_tokens=(tokens, limit - 1)
             )
         if tokens > limit:
             flagged[f"truncated to {limit} tokens"].append(name)
@@ -218,16 +226,16 @@ def _encode(
     return [EmbedderInput(ids, second_start) for ids, second_start, _ in encoded]
 
 
-def _check_ids(ask: EmbeddingInput, inputs: Sequence[Sequence[int]], model: TextSide, card: ModelCard) -> None:
+def _check_ids(request: EmbeddingInput, inputs: Sequence[Sequence[int]], model: TextSide, card: ModelCard) -> None:
     """Raises BadParameter for ids of another tokenizer."""
     if (highest := max(map(max, inputs), default=0)) >= card.vocab_size:
-        what = f"'{ask.param}' has token {highest}, and {card.model_id} has {card.vocab_size} tokens"
-        raise BadParameter(ask.param, what, do=f"send texts; {_LANGCHAIN}")
+        what = f"'{request.param}' has token {highest}, and {card.model_id} has {card.vocab_size} tokens"
+        raise BadParameter(request.param, what, do=f"send texts; {_LANGCHAIN}")
     # Only a client that knows the model's tokenizer sends its special tokens.
     bare = [ids for ids in inputs if not (model.special_name(ids[0]) and model.special_name(ids[-1]))]
-    if ask.checks_ids and bare and are_foreign(bare, model):
+    if request.checks_ids and bare and are_foreign(bare, model):
         raise BadParameter(
-            ask.param,
-            f"the token ids in '{ask.param}' are not from the tokenizer of {card.model_id}",
+            request.param,
+            f"the token ids in '{request.param}' are not from the tokenizer of {card.model_id}",
             do=f"send texts; {_LANGCHAIN}. If the ids are right, {setting_remedy('check_token_ids', 'false')}",
         )

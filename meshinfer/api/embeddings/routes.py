@@ -66,21 +66,21 @@ class EmbeddingsApi:
         @wraps(adapt, assigned=("__doc__",))
         async def respond(request: Request) -> Response:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
-            ask, write = await trio.to_thread.run_sync(adapt, given, limiter=self._shared.threads)
+            parsed, write = await trio.to_thread.run_sync(adapt, given, limiter=self._shared.threads)
             if key_id := client_key_id(request):
-                if ask.keep_alive_seconds == 0 and not ask.inputs:
+                if parsed.keep_alive_seconds == 0 and not parsed.inputs:
                     raise needs_owner("unload a model")
-                ask = replace(ask, keep_alive_seconds=None)
-            model_id = await self._model_id(ask, may_store=not key_id)
+                parsed = replace(parsed, keep_alive_seconds=None)
+            model_id = await self._model_id(parsed, may_store=not key_id)
             progress = RequestProgress(request.state.request_id, model_id, trio.current_time(), client_key_id=key_id)
             progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
-            result = await self._run_listed(ask, progress, request)
+            result = await self._run_listed(parsed, progress, request)
             if result is None:
                 return Response(status_code=_CLIENT_LEFT)
 
             def begin() -> tuple[bytes, Iterator[bytes]]:
                 check_finite(result)
-                chunks = _chunks(write(result, ask.model or progress.model_id, progress.request_id))
+                chunks = _chunks(write(result, parsed.model or progress.model_id, progress.request_id))
                 return next(chunks), chunks
 
             first, others = await trio.to_thread.run_sync(begin, limiter=self._shared.threads)
@@ -91,17 +91,17 @@ class EmbeddingsApi:
 
         return respond
 
-    async def _model_id(self, ask: EmbeddingInput, *, may_store: bool) -> ModelId:
+    async def _model_id(self, request: EmbeddingInput, *, may_store: bool) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
-        if ask.model:
-            return (await model_to_run(self._backend, ask.model, may_store=may_store)).model_id
+        if request.model:
+            return (await model_to_run(self._backend, request.model, may_store=may_store)).model_id
         cards = await facts_in_time(self._backend.model_card, [entry.model_id for entry in self._backend.models()])
-        found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == ask.task]
+        found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == request.task]
         if len(found) != 1:
             raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")
         return found[0]
 
-    async def _run_listed(self, ask: EmbeddingInput, progress: RequestProgress, request: Request) -> Embedded | None:
+    async def _run_listed(self, parsed: EmbeddingInput, progress: RequestProgress, request: Request) -> Embedded | None:
         """Run the job as one of the recent requests. None if the client has left."""
         key_id, running = progress.client_key_id, self._running.total()
         if running >= (limit := EMBEDDINGS_PER_REQUEST * self._settings.request_queue_limit):
@@ -115,7 +115,7 @@ class EmbeddingsApi:
         self._running[key_id] += 1
         try:
             with self._recent.follow(progress):
-                outcome = await self._run(ask, progress, request)
+                outcome = await self._run(parsed, progress, request)
                 if outcome is not None:
                     progress.end(outcome)
         finally:
@@ -125,9 +125,9 @@ class EmbeddingsApi:
         return outcome
 
     async def _run(
-        self, ask: EmbeddingInput, progress: RequestProgress, request: Request
+        self, parsed: EmbeddingInput, progress: RequestProgress, request: Request
     ) -> Embedded | MeshinferError | None:
-        job = EmbeddingJob(ask.with_settings(self._settings), progress, self._shared)
+        job = EmbeddingJob(parsed.with_settings(self._settings), progress, self._shared)
         seconds = self._settings.request_deadline_seconds
         outcome: Embedded | MeshinferError | None = None
         try:

@@ -144,7 +144,7 @@ class GenerationResponse:
         model = self._generation.model
         assert model is not None
         usage = self._generation.usage
-        if self._generation.ask.wants_logprobs:  # a thousand tokens with 20 alternatives each take 50 ms
+        if self._generation.request.wants_logprobs:  # a thousand tokens with 20 alternatives each take 50 ms
             return await out.whole(await trio.to_thread.run_sync(self._dialect.whole, choices, usage, model))
         return await out.whole(self._dialect.whole(choices, usage, model))
 

@@ -60,20 +60,6 @@ def is_image_part(part: Any) -> bool:
     return isinstance(part, Mapping) and part.get("type") in IMAGE_TYPES
 
 
-def image_content(part: Mapping[str, Any], path: str, *, in_result: bool = False) -> Content:
-    """The content for a part of one of the `IMAGE_TYPES`.
-
-    Raises:
-        BadParameter: it has neither data nor a URL, and is not in a tool result.
-    """
-    (found,) = content = attachment(part, path, in_result=in_result)
-    if isinstance(found, ImageSource):
-        return content
-    if in_result:
-        return UNREADABLE
-    raise found.refusal
-
-
 def attachment(part: Mapping[str, Any], path: str, *, in_result: bool = False) -> tuple[ImageSource | UnreadablePart]:
     """The content for a part that has a type, and is not text."""
     if not is_image_part(part):

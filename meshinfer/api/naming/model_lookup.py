@@ -46,10 +46,10 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
         return None
     more = tuple(more)
     with trio.CancelScope() as renaming:
-        while (meant := await _meant_here(backend, name, more)) and _is_displaced(backend, meant.model_id):
+        while (resolved := await _meant_here(backend, name, more)) and _is_displaced(backend, resolved.model_id):
             renaming.deadline = min(renaming.deadline, trio.current_time() + _ANNOUNCE_SECONDS)
             await trio.sleep(0.1)
-        return meant
+        return resolved
     raise Refused(
         f"another laptop has a different {name}, and this one cannot be renamed yet", do="see the agent's log"
     )
@@ -62,12 +62,12 @@ async def model_with_id(backend: Backend, text: str) -> MeantModel | None:
 
 async def _meant_here(backend: Backend, name: str, more: tuple[ModelId, ...]) -> MeantModel | None:
     """Resolve a name. The local Ollama store takes precedence, unless another node has an identical model."""
-    meant = await _resolved(names_in(backend, more), name)
-    if meant is None or meant.own or meant.found or not is_of_ollama(meant.model_id):
-        return meant
-    if meant.model_id not in {*more, *(each.model_id for each in backend.models())}:  # its laptop is away
-        found = await _find(meant.model_id)
-        return replace(meant, found=found) if found and not found.problem else meant
+    resolved = await _resolved(names_in(backend, more), name)
+    if resolved is None or resolved.own or resolved.found or not is_of_ollama(resolved.model_id):
+        return resolved
+    if resolved.model_id not in {*more, *(each.model_id for each in backend.models())}:  # its laptop is away
+        found = await _find(resolved.model_id)
+        return replace(resolved, found=found) if found and not found.problem else resolved
     with trio.move_on_after(_COMPARE_SECONDS):
         await backend.registry.compare_found()
     return await _resolved(names_in(backend, more), name)
@@ -89,17 +89,19 @@ async def found_to_list(backend: Backend) -> dict[str, FoundModel]:
     listed: dict[str, FoundModel] = {}
     for model in tuple(found):
         if not model.problem and (model_id := names.id_here(model.model_id)) not in held:
-            is_taken = (meant := names.exact(model.name)) and (meant.own or meant.model_id != model_id)
+            is_taken = (resolved := names.exact(model.name)) and (resolved.own or resolved.model_id != model_id)
             listed[model_id if is_taken else plain_name(model.name)] = replace(model, model_id=model_id)
     return listed
 
 
 async def _resolved(names: ModelNames, name: str) -> MeantModel | None:
-    if not (meant := names.exact(name)):
-        meant = names.resolve(name, await _find(name))
-    if meant and not (meant.own or meant.found) and meant.model_id not in names.held:  # a namesake in another program
-        return replace(meant, found=await _find(meant.model_id))
-    return meant
+    if not (resolved := names.exact(name)):
+        resolved = names.resolve(name, await _find(name))
+    if (
+        resolved and not (resolved.own or resolved.found) and resolved.model_id not in names.held
+    ):  # a namesake in another program
+        return replace(resolved, found=await _find(resolved.model_id))
+    return resolved
 
 
 async def _find(name: str) -> FoundModel | None:
@@ -123,9 +125,9 @@ async def look_up(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> 
 
 async def usable_model(backend: Backend, name: str) -> MeantModel:
     """As `look_up`, and raises UnknownModel for a model whose name or weights were deleted."""
-    meant = await known_model(backend, name)
-    names_in(backend).require_usable(name, meant)
-    return meant or MeantModel(model_id_of(name))
+    resolved = await known_model(backend, name)
+    names_in(backend).require_usable(name, resolved)
+    return resolved or MeantModel(model_id_of(name))
 
 
 async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -> MeantModel:
@@ -133,18 +135,20 @@ async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -
     return await import_if_needed(backend, await usable_model(backend, name), may_store=may_store)
 
 
-async def up_to_date(backend: Backend, meant: MeantModel) -> MeantModel:
+async def up_to_date(backend: Backend, resolved: MeantModel) -> MeantModel:
     """Wait until a model that was taken from another program matches its source there. Stores no new model."""
-    is_followed = not meant.found and await backend.wait_until_current(meant.model_id)
-    if is_followed and meant.model_id not in nameable_models(backend):  # removed there, but a third program may hold it
-        found = await trio.to_thread.run_sync(find_model, meant.model_id)
-        return replace(meant, found=found if found and found.model_id == meant.model_id else None)
-    return meant
+    is_followed = not resolved.found and await backend.wait_until_current(resolved.model_id)
+    if is_followed and resolved.model_id not in nameable_models(
+        backend
+    ):  # removed there, but a third program may hold it
+        found = await trio.to_thread.run_sync(find_model, resolved.model_id)
+        return replace(resolved, found=found if found and found.model_id == resolved.model_id else None)
+    return resolved
 
 
-async def import_if_needed(backend: Backend, meant: MeantModel, *, may_store: bool = True) -> MeantModel:
+async def import_if_needed(backend: Backend, resolved: MeantModel, *, may_store: bool = True) -> MeantModel:
     """As `up_to_date`, and store the model if only another program holds it. Without `may_store`, that raises Forbidden."""
-    if found := (await up_to_date(backend, meant)).found:
+    if found := (await up_to_date(backend, resolved)).found:
         if not may_store:
             raise needs_owner(f"add {found.model_id} to the mesh")
         keep_name = name_keeper(backend, found.name)
@@ -152,7 +156,7 @@ async def import_if_needed(backend: Backend, meant: MeantModel, *, may_store: bo
         await keep_name(found.model_id)
         with trio.move_on_after(_ANNOUNCE_SECONDS):
             await wait_until(lambda: any(each.model_id == found.model_id for each in backend.models()), 0.1)
-    return replace(meant, found=None)
+    return replace(resolved, found=None)
 
 
 def name_keeper(backend: Backend, name: str) -> Callable[[ModelId], Awaitable[None]]:

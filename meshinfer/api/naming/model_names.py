@@ -107,8 +107,8 @@ class ModelNames:
         Raises:
             UnknownModel: it describes several models.
         """
-        if meant := self.exact(name):
-            return meant
+        if resolved := self.exact(name):
+            return resolved
         plain = plain_name(name)
         is_found = found and plain.casefold() in {plain_name(found.name).casefold(), found.model_id.casefold()}
         if not is_found and (described := self._described(plain)):
@@ -136,24 +136,24 @@ class ModelNames:
         """Whether the model was deleted, and its weights stay only for own models."""
         return bool(self._live(UNLISTED, model_id) and self.own_models(model_id))
 
-    def require_usable(self, name: str, meant: MeantModel | None) -> None:
+    def require_usable(self, name: str, resolved: MeantModel | None) -> None:
         """Raises UnknownModel if the records explain why a request for this name cannot be served."""
-        if meant is None:
+        if resolved is None:
             stem = plain_name(name).casefold().partition(":")[0]
             if tags := [each.key for each in self.own_models() if each.key.casefold().partition(":")[0] == stem]:
                 raise UnknownModel(f"no model is called {name[:256]!r}", expected=" or ".join(tags[:NAMED_MODELS]))
-        elif meant.own and meant.model_id not in self.held:
-            do = f"start the laptop that has them, or run `meshinfer pull {meant.name}`"
-            raise UnknownModel(f"no node has the weights of {meant.name}, {meant.model_id}", do=do)
-        elif not meant.own and self.is_unlisted(meant.model_id):
-            others = " or ".join([*self.listed(meant.model_id)][:NAMED_MODELS])
+        elif resolved.own and resolved.model_id not in self.held:
+            do = f"start the laptop that has them, or run `meshinfer pull {resolved.name}`"
+            raise UnknownModel(f"no node has the weights of {resolved.name}, {resolved.model_id}", do=do)
+        elif not resolved.own and self.is_unlisted(resolved.model_id):
+            others = " or ".join([*self.listed(resolved.model_id)][:NAMED_MODELS])
             raise UnknownModel(f"{name} was deleted", do=f"use {others}, or run `meshinfer pull {name}`")
 
     def listed(self, model_id: ModelId) -> dict[str, MeantModel]:
         """The listed names of these weights. Pulled names come first, or the id if there is none. Own models follow."""
         known_as = shared_id(model_id) if self.id_here(shared_id(model_id)) == model_id else model_id
         pulled = [each.key for each in self._all(PULLED, known_as)]
-        names = [name for name in pulled if (meant := self.exact(name)) and meant.model_id == model_id]
+        names = [name for name in pulled if (resolved := self.exact(name)) and resolved.model_id == model_id]
         names = names or [self.name_of_id(model_id) if known_as == model_id else known_as]
         shown = {name: self._with_id(model_id) for name in names if not self._live(OWN, name)}
         own = {each.key: MeantModel(model_id, each) for each in self.own_models(model_id)}
@@ -179,11 +179,11 @@ class ModelNames:
         by_slot, present = {each.slot: each for each in wanted}, {each.slot: each.model_id for each in self.records}
         return [each for slot, each in by_slot.items() if present.get(slot) != each.model_id]
 
-    def after_removal(self, meant: MeantModel) -> tuple[list[ModelRecord], bool]:
+    def after_removal(self, resolved: MeantModel) -> tuple[list[ModelRecord], bool]:
         """The records to add when a model is deleted, and whether its weights go too: they do with their last name."""
-        model_id, own = meant.model_id, meant.own
-        if meant.pulled_as:
-            return [ModelRecord(PULLED, meant.pulled_as)], False
+        model_id, own = resolved.model_id, resolved.own
+        if resolved.pulled_as:
+            return [ModelRecord(PULLED, resolved.pulled_as)], False
         records = [ModelRecord(OWN, own.key)] if own else []
         if own and not self._live(UNLISTED, model_id):
             names = [each.key for each in self._all(PULLED, model_id)] or [model_id]
@@ -193,10 +193,10 @@ class ModelNames:
             return [*records, ModelRecord(UNLISTED, model_id, model_id)], False
         return [*records, *([ModelRecord(UNLISTED, model_id)] if self._live(UNLISTED, model_id) else [])], True
 
-    def other_names(self, meant: MeantModel) -> list[str]:
+    def other_names(self, resolved: MeantModel) -> list[str]:
         """The listed names of the same weights that stay when this model is deleted."""
-        by_slot = {each.slot: each for each in (*self.records, *self.after_removal(meant)[0])}
-        return list(ModelNames(self.held, by_slot.values()).listed(meant.model_id))
+        by_slot = {each.slot: each for each in (*self.records, *self.after_removal(resolved)[0])}
+        return list(ModelNames(self.held, by_slot.values()).listed(resolved.model_id))
 
     def _described(self, plain: str) -> str | None:
         is_taken = any(ModelRecord(kind, plain).slot in self._by_slot for kind in (OWN, PULLED))
@@ -263,8 +263,8 @@ def mesh_name(name: str, held: Iterable[ModelId]) -> str:
     model_ids = sorted(set(held))
     exact = name.strip().removesuffix(LATEST)
     try:
-        if (meant := parse_model_name(exact, model_ids)) in model_ids:
-            return name if meant == parse_model_name(exact) else meant
+        if (resolved := parse_model_name(exact, model_ids)) in model_ids:
+            return name if resolved == parse_model_name(exact) else resolved
     except BadInput:
         pass  # not a name of this mesh or the hub
     if (own := ollama_id(name)) is not None and own in model_ids:

@@ -95,26 +95,26 @@ class ModelsApi(Endpoints):
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
         name = request.path_params["model_id"]
-        meant = await usable_model(self._backend, name)
-        if meant.found:
-            entry = found_entry(meant.found)
+        resolved = await usable_model(self._backend, name)
+        if resolved.found:
+            entry = found_entry(resolved.found)
             await self._backend.model_card(entry.model_id)  # the first time, it takes longer than a list waits
-            model = self._public(name, entry, (await self._facts([entry]))[entry.model_id], meant.found.program)
+            model = self._public(name, entry, (await self._facts([entry]))[entry.model_id], resolved.found.program)
             return JSONResponse(model)
-        if meant.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:
-            await self._backend.model_card(meant.model_id)  # waits briefly for its absent node, or names it
+        if resolved.model_id in {*names_in(self._backend).held} - {each.model_id for each in self._backend.models()}:
+            await self._backend.model_card(resolved.model_id)  # waits briefly for its absent node, or names it
         held = self._backend.models()
-        entry = next((each for each in held if each.model_id == meant.model_id), None)
+        entry = next((each for each in held if each.model_id == resolved.model_id), None)
         if entry is None:
-            raise not_in_mesh(meant.model_id, (each.model_id for each in held))
+            raise not_in_mesh(resolved.model_id, (each.model_id for each in held))
         is_listed = name in names_in(self._backend).listed(entry.model_id)
-        model = self._public(name if is_listed else meant.name, entry, (await self._facts([entry]))[entry.model_id])
+        model = self._public(name if is_listed else resolved.name, entry, (await self._facts([entry]))[entry.model_id])
         stored = await facts_in_time(self._stored_settings, [entry.model_id])
-        if parameters := meant.settings.over(stored.get(entry.model_id, ModelSettings())).options:
+        if parameters := resolved.settings.over(stored.get(entry.model_id, ModelSettings())).options:
             model["meshinfer"]["parameters"] = parameters
-        if recipe := meant.settings.recipe:
+        if recipe := resolved.settings.recipe:
             model["meshinfer"] |= {"template": recipe[0], "renderer": recipe[1]}
-            model["meshinfer"]["weights_only"] = meant.settings.is_weights_only
+            model["meshinfer"]["weights_only"] = resolved.settings.is_weights_only
         return JSONResponse(model)
 
     async def _stored_settings(self, model_id: ModelId) -> ModelSettings:

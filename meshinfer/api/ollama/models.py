@@ -88,9 +88,12 @@ class OllamaModelsApi(Endpoints):
         def answer() -> dict[str, Any]:
             later = companions_among([entry.model_id for entry in held])
             models = [
-                {**_about(name, meant, entry, *cards.get(entry.model_id, (None, 0))), "modified_at": self._date(meant)}
+                {
+                    **_about(name, resolved, entry, *cards.get(entry.model_id, (None, 0))),
+                    "modified_at": self._date(resolved),
+                }
                 for entry in sorted(held, key=lambda each: each.model_id in later)
-                for name, meant in names.listed(entry.model_id).items()
+                for name, resolved in names.listed(entry.model_id).items()
             ]
             listed = {each["name"] for each in models}
             models += [self._about_found(name, each) for name, each in found.items() if tagged_name(name) not in listed]
@@ -112,8 +115,8 @@ class OllamaModelsApi(Endpoints):
             about | {"modified_at": timestamp(at)} | ({"capabilities": [model.capability]} if model.capability else {})
         )
 
-    def _date(self, meant: MeantModel) -> str:
-        return timestamp(meant.own.at_ms / 1000 if meant.own else self._started)
+    def _date(self, resolved: MeantModel) -> str:
+        return timestamp(resolved.own.at_ms / 1000 if resolved.own else self._started)
 
     def _name_in_use(self, model_id: ModelId) -> tuple[str, MeantModel]:
         """Of the listed names of loaded weights, the one that was requested last."""
@@ -153,22 +156,22 @@ class OllamaModelsApi(Endpoints):
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
-        meant = await up_to_date(self._backend, await usable_model(self._backend, _name_in(body)))
-        model_id, names = meant.model_id, names_in(self._backend)
+        resolved = await up_to_date(self._backend, await usable_model(self._backend, _name_in(body)))
+        model_id, names = resolved.model_id, names_in(self._backend)
         held = [entry.model_id for entry in self._backend.models()]
         # A model of an absent node gets a 503 below: after a 404, `ollama run` would download it again.
-        if model_id not in names.held and not meant.found:
+        if model_id not in names.held and not resolved.found:
             raise not_in_mesh(model_id, (ModelId(name) for each in held for name in names.listed(each)))
         card = await self._backend.model_card(model_id)
         directory = await self._backend.text_directory(model_id)
-        templates = partial(chat_templates, directory, meant.settings.recipe)
+        templates = partial(chat_templates, directory, resolved.settings.recipe)
         template, tools = await trio.to_thread.run_sync(templates, limiter=self._template_checks)
         is_unknown = await trio.to_thread.run_sync(
             _has_unknown_calls, directory, tools or template, abandon_on_cancel=True, limiter=self._template_checks
         )
         inserts = ".Suffix" in template or await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
-        settings = await trio.to_thread.run_sync(_whole_settings, meant.settings, directory)
+        settings = await trio.to_thread.run_sync(_whole_settings, resolved.settings, directory)
         weights = names.name_of_id(model_id)
         if (namesake := names.exact(weights)) and namesake.own:  # FROM would inherit its settings
             settings = settings.on_weights_only()
@@ -176,11 +179,11 @@ class OllamaModelsApi(Endpoints):
             {
                 **_settings_fields(ModelId(weights), settings, context),
                 "template": template,
-                "details": _details(meant, card),
+                "details": _details(resolved, card),
                 "model_info": model_info(card, context)
                 | ({"meshinfer.tool_call_format": "unknown"} if is_unknown else {}),
                 "capabilities": capabilities(template + tools, can_infill=inserts, of_card=card_capabilities(card)),
-                "modified_at": self._date(meant),
+                "modified_at": self._date(resolved),
             }
         )
 
@@ -201,13 +204,13 @@ class OllamaModelsApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others."""
         name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
-        meant = await look_up(self._backend, name)
-        if meant.found:
+        resolved = await look_up(self._backend, name)
+        if resolved.found:
             raise Refused(
-                f"only {meant.found.program} holds {meant.found.name}, and meshinfer never changes its files",
-                do=f"delete it in {meant.found.program} itself; `meshinfer list` shows where each model is",
+                f"only {resolved.found.program} holds {resolved.found.name}, and meshinfer never changes its files",
+                do=f"delete it in {resolved.found.program} itself; `meshinfer list` shows where each model is",
             )
-        await delete_named(self._backend, meant)
+        await delete_named(self._backend, resolved)
         return Response()
 
     async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
@@ -242,20 +245,20 @@ def _settings_fields(model_id: ModelId, settings: ModelSettings, context_tokens:
     }
 
 
-def _details(meant: MeantModel, card: ModelCard | None) -> dict[str, Any]:
-    return details(card) | ({"parent_model": tagged_name(meant.model_id)} if meant.own else {})
+def _details(resolved: MeantModel, card: ModelCard | None) -> dict[str, Any]:
+    return details(card) | ({"parent_model": tagged_name(resolved.model_id)} if resolved.own else {})
 
 
 def _about(
-    name: str, meant: MeantModel, entry: ModelEntry, card: ModelCard | None, context_tokens: int
+    name: str, resolved: MeantModel, entry: ModelEntry, card: ModelCard | None, context_tokens: int
 ) -> dict[str, Any]:
     name = tagged_name(name)
     return {
         "name": name,
         "model": name,
         "size": entry.file_bytes,
-        "digest": meant.digest(entry.digest),
-        "details": _details(meant, card) | ({"context_length": context_tokens} if context_tokens else {}),
+        "digest": resolved.digest(entry.digest),
+        "details": _details(resolved, card) | ({"context_length": context_tokens} if context_tokens else {}),
         **({"capabilities": card_capabilities(card)} if card else {}),
     }
 

@@ -188,8 +188,8 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
     others = sorted({message.role for message in parsed.messages}.difference(_ROLES))
     warnings += [f"the role '{role}' counts only if the model's template knows it" for role in others]
     noted = with_notes(messages, warnings)
-    ask = replace(_common(parsed, tools), messages=noted, continues_last=BY_TEMPLATE, warnings=tuple(warnings))
-    return OllamaRequest(parsed, "answer", ask)
+    request = replace(_common(parsed, tools), messages=noted, continues_last=BY_TEMPLATE, warnings=tuple(warnings))
+    return OllamaRequest(parsed, "answer", request)
 
 
 def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
@@ -274,10 +274,10 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
 def _without_prompt(body: OllamaBody) -> OllamaRequest:
     frees = parse_keep_alive(body.keep_alive) == 0
     # Any prompt works: loading ends with the first token, and unloading needs none.
-    ask = replace(_common(body, None), answer_format=None, prompts=((0,),), max_new_tokens=1)
+    request = replace(_common(body, None), answer_format=None, prompts=((0,),), max_new_tokens=1)
     if frees:
-        return OllamaRequest(body, "unload", replace(ask, max_new_tokens=0, unload=True, keep_alive_seconds=None))
-    return OllamaRequest(body, "load", ask)
+        return OllamaRequest(body, "unload", replace(request, max_new_tokens=0, unload=True, keep_alive_seconds=None))
+    return OllamaRequest(body, "load", request)
 
 
 def parse_keep_alive(given: Any) -> float | None:
@@ -300,7 +300,7 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     """A request with everything but the prompt."""
     options = body.options
     given = {"repetition_penalty": options.repeat_penalty, "top_logprobs": body.top_logprobs if body.logprobs else None}
-    ask = GenerationInput(
+    request = GenerationInput(
         model_id=model_id_of(body.model),
         template_arguments=think_arguments(body.think),
         max_new_tokens=positive_limit(options.num_predict),
@@ -312,9 +312,9 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
         keep_alive_seconds=parse_keep_alive(body.keep_alive),
         truncates=body.truncate,
     )
-    ask = with_sampling(ask, options)
-    ask = replace(ask, max_new_tokens=0, shows_prompt=True) if body.render_only else ask
-    return replace(ask, seed=None) if options.seed == -1 else ask
+    request = with_sampling(request, options)
+    request = replace(request, max_new_tokens=0, shows_prompt=True) if body.render_only else request
+    return replace(request, seed=None) if options.seed == -1 else request
 
 
 def think_arguments(think: Any) -> dict[str, Any]:

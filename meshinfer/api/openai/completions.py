@@ -51,10 +51,10 @@ class _CompletionRequest(CompletionBody):
 @described(body=_CompletionRequest, answer=TextCompletion, media_types=(JSON, EVENTS))
 def adapt_completion(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
     """Continue a text, as in OpenAI's legacy API."""
-    parsed, ask = parse_completion(body)
+    parsed, request = parse_completion(body)
     completion_id = f"cmpl-{facts.request_id}"
     named = parsed.model_copy(update={"model": facts.own_name or parsed.model})
-    return ask, CompletionDialect(named, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta)
+    return request, CompletionDialect(named, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta)
 
 
 def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, GenerationInput]:

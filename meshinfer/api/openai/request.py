@@ -231,14 +231,14 @@ def to_common_input(body: OpenAiBody, *, top_logprobs: int | None) -> Generation
         UnknownModel: this is not a valid model name.
         BadParameter: a `logit_bias` key is not a token id, or `response_format` is malformed.
     """
-    ask = GenerationInput(
+    request = GenerationInput(
         model_id=model_id_of(body.model),
         choices=body.n,
         stops=tuple(body.stop or ()),
         sampling={} if top_logprobs is None else {"top_logprobs": top_logprobs},
         answer_format=answer_format_of(body.response_format, "response_format") or body.guided_format,
     )
-    return with_sampling(ask, body)
+    return with_sampling(request, body)
 
 
 def answer_format_of(given: Mapping[str, Any] | None, param: str) -> AnswerFormat | None:

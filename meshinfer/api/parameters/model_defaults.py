@@ -53,45 +53,45 @@ def given_parameters(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_defaults(
-    ask: GenerationInput, settings: ModelSettings, given: Mapping[str, Any], suggested: Collection[str] = ()
+    request: GenerationInput, settings: ModelSettings, given: Mapping[str, Any], suggested: Collection[str] = ()
 ) -> GenerationInput:
-    """`ask` with the model's `settings` for all that is not `given`, and without the protocol's values for `suggested`."""
-    if ask.exact_prompt is not None:  # measurements must be comparable
-        return ask
-    sampling = {name: value for name, value in ask.sampling.items() if name in given or name not in suggested}
-    ask = _with_conversation(replace(ask, sampling=sampling), settings)
+    """`request` with the model's `settings` for all that is not `given`, and without the protocol's values for `suggested`."""
+    if request.exact_prompt is not None:  # measurements must be comparable
+        return request
+    sampling = {name: value for name, value in request.sampling.items() if name in given or name not in suggested}
+    request = _with_conversation(replace(request, sampling=sampling), settings)
     if not (parameters := settings.options):
-        return ask
+        return request
     own = validated(Options, {name: value for name, value in parameters.items() if name not in given})
     # Both together, because a request may tune a sampler that the model switches on.
     options = validated(Options, supported_sampling(with_penalty_window(parameters) | dict(given), ()))
-    has_own_limit = own.num_predict and ask.max_new_tokens in {None, DEFAULT_MAX_TOKENS}  # not to load or to count
+    has_own_limit = own.num_predict and request.max_new_tokens in {None, DEFAULT_MAX_TOKENS}  # not to load or to count
     return replace(
-        with_sampling(ask, options),
-        seed=ask.seed if own.seed is None or own.seed == -1 else own.seed % 2**64,
-        stops=ask.stops or tuple(own.stop or ()),
-        max_new_tokens=positive_limit(own.num_predict) if has_own_limit else ask.max_new_tokens,
-        context_tokens=ask.context_tokens or positive_limit(own.num_ctx),
-        template_arguments=_with_thinking(ask.template_arguments, parameters.get("think"), "think" in given),
+        with_sampling(request, options),
+        seed=request.seed if own.seed is None or own.seed == -1 else own.seed % 2**64,
+        stops=request.stops or tuple(own.stop or ()),
+        max_new_tokens=positive_limit(own.num_predict) if has_own_limit else request.max_new_tokens,
+        context_tokens=request.context_tokens or positive_limit(own.num_ctx),
+        template_arguments=_with_thinking(request.template_arguments, parameters.get("think"), "think" in given),
     )
 
 
-def _with_conversation(ask: GenerationInput, settings: ModelSettings) -> GenerationInput:
+def _with_conversation(request: GenerationInput, settings: ModelSettings) -> GenerationInput:
     """As in Ollama, a conversation that begins with a system message replaces the model's system prompt.
 
     A billing line is no system prompt, so it is removed first.
     """
-    if not ask.messages or ask.is_raw:
-        return ask
-    sent = tuple(without_billing_lines(ask.messages)) or ({"role": "system", "content": ""},)
-    if sent == ask.messages and not (settings.system or settings.messages):
-        return ask
+    if not request.messages or request.is_raw:
+        return request
+    sent = tuple(without_billing_lines(request.messages)) or ({"role": "system", "content": ""},)
+    if sent == request.messages and not (settings.system or settings.messages):
+        return request
     start = next((index for index, each in enumerate(sent) if each["role"] not in {"system", "developer"}), len(sent))
     system = [("system", settings.system)] if settings.system and not start else []
     added = [{"role": role, "content": content} for role, content in (*system, *settings.messages)]
     messages = (*sent[:start], *added, *sent[start:])
-    plain = None if ask.plain_prompt is None else plain_text(without_images(messages, ""))
-    return replace(ask, messages=messages, plain_prompt=plain)
+    plain = None if request.plain_prompt is None else plain_text(without_images(messages, ""))
+    return replace(request, messages=messages, plain_prompt=plain)
 
 
 def _with_thinking(arguments: Mapping[str, Any], think: Any, is_given: bool) -> Mapping[str, Any]:

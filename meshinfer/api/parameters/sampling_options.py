@@ -152,15 +152,15 @@ class SamplingOptions(BaseModel):
         return without_nulls(given)
 
 
-def with_sampling(ask: GenerationInput, options: SamplingOptions) -> GenerationInput:
-    """`ask` with the options that a client has given. Raises as `SamplingOptions.sampling` does."""
+def with_sampling(request: GenerationInput, options: SamplingOptions) -> GenerationInput:
+    """`request` with the options that a client has given. Raises as `SamplingOptions.sampling` does."""
     breakers = DRY_BREAKERS if options.dry_sequence_breakers is None else options.dry_sequence_breakers
     return replace(
-        ask,
-        sampling={**ask.sampling, **options.sampling},
+        request,
+        sampling={**request.sampling, **options.sampling},
         seed=None if options.seed is None else options.seed % 2**64,  # the engine accepts no negative seeds
         dry_breakers=tuple(filter(None, breakers)) if options.dry_multiplier else (),
-        thinking_budget=first_budget(ask.thinking_budget, options.thinking_budget),
+        thinking_budget=first_budget(request.thinking_budget, options.thinking_budget),
     )
 
 

@@ -22,7 +22,7 @@ from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
 
-def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:
+def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:
     """The grammar of the completions to one prompt; empty if any text will do. Call this in a thread.
 
     `is_chat`: the prompt is a conversation, so the completion may have reasoning and calls.
@@ -30,7 +30,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     Raises:
         BadInput: the format cannot be compiled, or is too large; or a strict schema is invalid.
     """
-    tools, asked = ask.tools if is_chat else None, ask.answer_format
+    tools, asked = request.tools if is_chat else None, request.answer_format
     must_call = tools is not None and (tools.required or tools.only is not None)
     definitions = tools.usable if tools else ()
     # Without a stop token there is no grammar, and forbidden calls stay text or are rejected by `OutputCheck`.
@@ -38,10 +38,10 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     for function in (tool["function"] for tool in definitions):
         if function.get("strict"):
             require_checkable(json.dumps(function["parameters"]), f"the tool {function['name']}")
-    if (asked is None and not must_call and not is_limited) or ask.only_counted:
+    if (asked is None and not must_call and not is_limited) or request.only_counted:
         return ""
     if not model.stop_token_ids:
-        raise BadInput(f"{ask.model_id} has no end-of-sequence token, so structured output is not possible")
+        raise BadInput(f"{request.model_id} has no end-of-sequence token, so structured output is not possible")
     text = grammar_of(asked.kind, asked.source) if asked and not must_call else ""
     if asked and text and asked.is_strict:
         require_checkable(asked.source, "the response")
@@ -49,7 +49,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
         return text
     # A client that names one function expects one call of it.
     parallel = tools is not None and tools.parallel and tools.only is None
-    thinks = (ask.template_arguments or {}).get("enable_thinking") is not False
+    thinks = (request.template_arguments or {}).get("enable_thinking") is not False
     grammar = answer_grammar(
         model,
         prompt_ids,
@@ -57,7 +57,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
         tools=definitions,
         parallel_calls=parallel,
         thinks=thinks,
-        continues=ask.continues_response,
+        continues=request.continues_response,
         any_text=asked is None and not must_call,
     )
     if len(grammar) > MAX_GRAMMAR_CHARS:
@@ -72,8 +72,8 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
 class OutputCheck:
     """Checks one completion against its schemas. A violation raises SchemaViolation under `strict`, and else warns."""
 
-    def __init__(self, ask: GenerationInput, warn: Callable[[str], None]) -> None:
-        asked, tools = ask.answer_format, ask.tools or Tools(())
+    def __init__(self, request: GenerationInput, warn: Callable[[str], None]) -> None:
+        asked, tools = request.answer_format, request.tools or Tools(())
         self._format = asked if asked and asked.kind == "json_schema" else None
         self._functions = {tool["function"]["name"]: tool["function"] for tool in tools.usable}
         self._forbidden = {tool["function"]["name"] for tool in tools.definitions} - self._functions.keys()

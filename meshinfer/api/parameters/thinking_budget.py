@@ -38,18 +38,21 @@ class ThinkingBudget:
     """They replace `closing_ids` if the model begins to reason again."""
 
 
-def budget_of(ask: GenerationInput, model: TextSide) -> ThinkingBudget | None:
+def budget_of(request: GenerationInput, model: TextSide) -> ThinkingBudget | None:
     """None if the request has no budget, or the completion no reasoning. Call this in a thread."""
-    if ask.thinking_budget is None or ask.prompts or ask.exact_prompt:
+    if request.thinking_budget is None or request.prompts or request.exact_prompt:
         return None
     end, text_header = _end_of_reasoning(model)
     if not end:
         return None
     # The header of visible text rules out a call.
-    may_call = ask.tools and ask.tools.usable
-    texts = end if may_call else end + text_header, end if ask.tools and ask.tools.required else end + text_header
+    may_call = request.tools and request.tools.usable
+    texts = (
+        end if may_call else end + text_header,
+        end if request.tools and request.tools.required else end + text_header,
+    )
     closing_ids, final_ids = (model.encode_text(text, add_special=False) for text in texts)
-    return ThinkingBudget(max(ask.thinking_budget, 1), closing_ids, final_ids)
+    return ThinkingBudget(max(request.thinking_budget, 1), closing_ids, final_ids)
 
 
 def _end_of_reasoning(model: TextSide) -> tuple[str, str]:

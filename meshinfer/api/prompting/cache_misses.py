@@ -70,14 +70,14 @@ class RecentPrompts:
         self._prompts: list[_Prompt] = []
         self._lock = threading.Lock()
 
-    def withdrawn_tools(self, ask: GenerationInput, salt: str) -> Tools | None:
-        """The previous turn's tools, with all calls forbidden, if `ask` has tool calls but omits the tools. Call this in a thread.
+    def withdrawn_tools(self, request: GenerationInput, salt: str) -> Tools | None:
+        """The previous turn's tools, with all calls forbidden, if `request` has tool calls but omits the tools. Call this in a thread.
 
         Codex asks for its summary in this way. The cached prefix begins with the tools.
         """
-        if ask.tools or not any(message.get("tool_calls") for message in ask.messages):
+        if request.tools or not any(message.get("tool_calls") for message in request.messages):
             return None
-        owner, messages = (ask.model_id, salt), tuple(map(digest_of, ask.messages))
+        owner, messages = (request.model_id, salt), tuple(map(digest_of, request.messages))
         with self._lock:
             prompts = [each for each in self._prompts if each.owner == owner]
         continued = (each for each in reversed(prompts) if each.messages == messages[: len(each.messages)])
@@ -85,17 +85,26 @@ class RecentPrompts:
         return tools and Tools(tools.definitions, allowed=())
 
     def explain(
-        self, ask: GenerationInput, token_ids: Sequence[int], dropped_messages: int, salt: str, *, stores: bool = True
+        self,
+        request: GenerationInput,
+        token_ids: Sequence[int],
+        dropped_messages: int,
+        salt: str,
+        *,
+        stores: bool = True,
     ) -> str:
-        """Where and why the prompt of `ask` parts from a near match; empty if it has none. Call this in a thread.
+        """Where and why the prompt of `request` parts from a near match; empty if it has none. Call this in a thread.
 
         Only prompts with the same `salt` are compared. With `stores`, it is kept for later ones.
         """
         if len(token_ids) < LEAST_LOST_TOKENS:
             return ""
-        tools, arguments = digest_of(ask.tools and ask.tools.definitions), digest_of(dict(ask.template_arguments))
-        tokens, messages = array("I", token_ids).tobytes(), tuple(map(digest_of, ask.messages))
-        new = _Prompt((ask.model_id, salt), tokens, tools, ask.tools, arguments, messages, dropped_messages)
+        tools, arguments = (
+            digest_of(request.tools and request.tools.definitions),
+            digest_of(dict(request.template_arguments)),
+        )
+        tokens, messages = array("I", token_ids).tobytes(), tuple(map(digest_of, request.messages))
+        new = _Prompt((request.model_id, salt), tokens, tools, request.tools, arguments, messages, dropped_messages)
         with self._lock:
             earlier = [(each, each.common_tokens(new)) for each in self._prompts if each.owner == new.owner]
             if stores:
@@ -107,12 +116,12 @@ class RecentPrompts:
             short, long = (each, new) if each.length <= new.length else (new, each)
             recurring = short.recurring_tokens(long, common) if short.length >= needed else 0
             if recurring >= max(needed, _NEAR_SHARE * short.length):
-                needed, causes = recurring, ", ".join(_causes(each, new, ask))
+                needed, causes = recurring, ", ".join(_causes(each, new, request))
                 explanation = f"prefix cache miss after {cached} of {new.length} tokens: {causes}"
         return explanation
 
 
-def _causes(old: _Prompt, new: _Prompt, ask: GenerationInput) -> Iterator[str]:
+def _causes(old: _Prompt, new: _Prompt, request: GenerationInput) -> Iterator[str]:
     pairs = enumerate(zip(old.messages, new.messages, strict=False))
     changed = next((index for index, (one, other) in pairs if one != other), None)
     causes = {
@@ -122,7 +131,7 @@ def _causes(old: _Prompt, new: _Prompt, ask: GenerationInput) -> Iterator[str]:
     }
     yield from filter(causes.__getitem__, causes)
     if changed is not None:
-        role = ask.messages[changed].get("role")
+        role = request.messages[changed].get("role")
         yield f"message {changed + 1}{f' ({role})' if role in _ROLES else ''} changed"
     elif not any(causes.values()):
         yield "the chat template renders earlier messages differently" if new.messages else "the prompt changed"

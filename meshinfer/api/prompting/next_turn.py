@@ -16,6 +16,7 @@ from meshinfer.api.dialect import AnswerEnd, GenerationInput
 from meshinfer.api.parameters.request_fields import parsed_arguments, template_call
 from meshinfer.api.prompting.prompts import Prompt
 from meshinfer.base.ids import NodeId
+from meshinfer.caches.blocks import shared_length
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide
@@ -29,11 +30,13 @@ _PROBES = ("A", "z")
 Message = Mapping[str, Any]
 
 
-def has_next_turn(ask: GenerationInput) -> bool:
-    """Whether `ask` is a turn of a chat with one response, after which its model stays loaded."""
-    is_chat = bool(ask.messages) and not (ask.prompts or ask.exact_prompt or ask.is_raw) and ask.plain_prompt is None
-    continues = is_chat and ask.continues_last and ask.messages[-1]["role"] == "assistant"
-    return is_chat and not continues and ask.choices == 1 and not ask.unload and ask.keep_alive_seconds != 0
+def has_next_turn(request: GenerationInput) -> bool:
+    """Whether `request` is a turn of a chat with one response, after which its model stays loaded."""
+    is_raw = request.prompts or request.exact_prompt or request.is_raw or request.plain_prompt is not None
+    if is_raw or not request.messages:
+        return False
+    continues = request.continues_last and request.messages[-1]["role"] == "assistant"
+    return not continues and request.choices == 1 and not request.unload and request.keep_alive_seconds != 0
 
 
 @dataclass
@@ -41,12 +44,12 @@ class NextTurn:
     """Collects a response, and predicts the prompt that follows it.
 
     Args:
-        ask: the request as it was rendered, with its date.
+        request: the request as it was rendered, with its date.
         tokenise: renders another request in the same way.
         needs_snapshots: the model's KV cache cannot be truncated.
     """
 
-    ask: GenerationInput
+    request: GenerationInput
     model: TextSide
     tokenise: Callable[[GenerationInput], Sequence[Prompt]]
     needs_snapshots: bool
@@ -67,13 +70,15 @@ class NextTurn:
         """What to prefill after the response has ended."""
         if end == "malformed_call":
             return None
-        return IdlePrefill(answered, node_ids, lambda: self.predict(answered), self.ask.keep_alive_seconds or math.inf)
+        return IdlePrefill(
+            answered, node_ids, lambda: self.predict(answered), self.request.keep_alive_seconds or math.inf
+        )
 
     def predict(self, answered: GenerateRequest) -> GenerateRequest | None:
         """`answered` with the start of the next prompt; None if the prefix cache has nearly all of it. Call this in a thread."""
-        asks = (replace(self.ask, messages=each, answer_format=None) for each in self._conversations())
-        first, *others = (self.tokenise(ask)[0] for ask in asks)
-        prefix = first.token_ids[: min(_common_length(first.token_ids, each.token_ids) for each in others)]
+        requests = (replace(self.request, messages=each, answer_format=None) for each in self._conversations())
+        first, *others = (self.tokenise(request)[0] for request in requests)
+        prefix = first.token_ids[: min(shared_length(first.token_ids, each.token_ids) for each in others)]
         if len(prefix) - self._cached_tokens(answered, prefix) < LEAST_TOKENS:
             return None
         digests = {each.digest for each in answered.image_files}
@@ -89,16 +94,16 @@ class NextTurn:
             made = (template_call(key, call.name, parsed_arguments(call.arguments)) for key, call in calls.items())
             response["tool_calls"] = [*made]
         thought = "".join(self._thoughts)
-        returns = _returns_reasoning(self.ask.messages, has_calls=bool(calls)) if thought else False
+        returns = _returns_reasoning(self.request.messages, has_calls=bool(calls)) if thought else False
         for probe, has_thought in zip(_PROBES, (True, False) if returns is None else (returns, returns), strict=True):
             results = [{"role": "tool", "tool_call_id": key, "content": probe} for key in calls]
             returned = {**response, "reasoning_content": thought} if has_thought else response
-            yield (*self.ask.messages, returned, *(results or [{"role": "user", "content": probe}]))
+            yield (*self.request.messages, returned, *(results or [{"role": "user", "content": probe}]))
 
     def _cached_tokens(self, answered: GenerateRequest, prefix: tuple[int, ...]) -> int:
         """How much of `prefix` the response has left in the prefix cache."""
         computed = (*answered.prompt_ids, *self._token_ids[:-1])
-        common = _common_length(computed, prefix)
+        common = shared_length(computed, prefix)
         if common == len(computed) or not self.needs_snapshots:
             return common
         outline = answered.outline
@@ -110,8 +115,3 @@ def _returns_reasoning(messages: Sequence[Message], *, has_calls: bool) -> bool 
     """Whether this client sends reasoning back; None if that is not known yet. Some do so only with tool calls."""
     alike = [each for each in messages if each["role"] == "assistant" and bool(each.get("tool_calls")) == has_calls]
     return any(each.get("reasoning_content") for each in alike) if alike else None
-
-
-def _common_length(one: Sequence[int], other: Sequence[int]) -> int:
-    differing = (index for index, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
-    return next(differing, min(len(one), len(other)))

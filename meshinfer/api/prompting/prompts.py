@@ -37,7 +37,7 @@ LaidOutImages = Sequence[tuple[Image, ImageLayout]]
 
 
 def tokenised_prompts(
-    ask: GenerationInput,
+    request: GenerationInput,
     model: TextSide,
     vocab_size: int,
     seed: int,
@@ -46,25 +46,25 @@ def tokenised_prompts(
     images: LaidOutImages = (),
     cache_salt: str | None = None,
 ) -> tuple[Prompt, ...]:
-    """The prompts of `ask`, at least one, with their grammars. Call this in a thread, because long ones take seconds.
+    """The prompts of `request`, at least one, with their grammars. Call this in a thread, because long ones take seconds.
 
     With `budget_tokens`, a longer conversation loses its oldest turns. For `cache_salt`, see `TextSide.render_chat`.
 
     Raises:
-        BadInput: `ask` is a conversation, and the model has no chat template or its template rejects it; or the format of
+        BadInput: `request` is a conversation, and the model has no chat template or its template rejects it; or the format of
             the completion cannot be compiled.
         BadParameter: a given token id is not in the vocabulary, or the model has no tokens for a suffix.
         PromptTooLong: a prompt certainly has more than `most_tokens`.
     """
-    if ask.exact_prompt is not None:
-        return (Prompt(exact_prompt_ids(ask.exact_prompt, model, vocab_size, seed)),)
-    if ask.suffix:
-        prompts = [_to_fill(prefix, ask, model, most_tokens) for prefix in ask.prompts]
-        return tuple(_finished(prompt, ask, model, is_chat=False) for prompt in prompts)
-    if ask.prompts:
-        prompts = [_to_continue(prompt, ask.echo, model, vocab_size, most_tokens) for prompt in ask.prompts]
-        return tuple(_finished(prompt, ask, model, is_chat=False) for prompt in prompts)
-    is_chat = not ask.is_raw and (ask.plain_prompt is None or model.has_chat_template)
+    if request.exact_prompt is not None:
+        return (Prompt(exact_prompt_ids(request.exact_prompt, model, vocab_size, seed)),)
+    if request.suffix:
+        prompts = [_to_fill(prefix, request, model, most_tokens) for prefix in request.prompts]
+        return tuple(_finished(prompt, request, model, is_chat=False) for prompt in prompts)
+    if request.prompts:
+        prompts = [_to_continue(prompt, request.echo, model, vocab_size, most_tokens) for prompt in request.prompts]
+        return tuple(_finished(prompt, request, model, is_chat=False) for prompt in prompts)
+    is_chat = not request.is_raw and (request.plain_prompt is None or model.has_chat_template)
     placed: dict[int, tuple[PromptImage, ...]] = {}
     """By the number of messages that were rendered."""
 
@@ -77,25 +77,27 @@ def tokenised_prompts(
 
     def render_text(messages: Messages) -> tuple[int, ...]:
         if not is_chat:
-            is_whole = len(messages) == len(ask.messages)
-            text = (ask.plain_prompt or "") if is_whole else plain_text(messages)
+            is_whole = len(messages) == len(request.messages)
+            text = (request.plain_prompt or "") if is_whole else plain_text(messages)
             return _to_continue(text, False, model, vocab_size, most_tokens).token_ids
         return model.render_chat(
             messages,
-            tools=ask.tools.definitions if ask.tools else None,
-            template_arguments={**KEEPS_REASONING, **ask.template_arguments} if ask.tools else ask.template_arguments,
+            tools=request.tools.definitions if request.tools else None,
+            template_arguments={**KEEPS_REASONING, **request.template_arguments}
+            if request.tools
+            else request.template_arguments,
             most_tokens=most_tokens,
-            continue_last=ask.continues_last,
+            continue_last=request.continues_last,
             cache_salt=cache_salt,
         )
 
-    messages = _with_image_parts(ask.messages, images) if images else ask.messages
+    messages = _with_image_parts(request.messages, images) if images else request.messages
     if budget_tokens is None:
         token_ids, dropped = render(messages), 0
     else:
         token_ids, dropped = fit_conversation(messages, render, budget_tokens)
     prompt = Prompt(token_ids, dropped_messages=dropped, images=placed.get(len(messages) - dropped, ()))
-    return (_finished(prompt, ask, model, is_chat=is_chat),)
+    return (_finished(prompt, request, model, is_chat=is_chat),)
 
 
 def _with_image_parts(messages: Messages, images: LaidOutImages) -> Messages:
@@ -165,25 +167,25 @@ def plain_text(messages: Messages) -> str:
     return join_in_steps([*system, *(str(message["content"]) for message in messages if message["role"] != "system")])
 
 
-def _finished(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
+def _finished(prompt: Prompt, request: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
     """Add its grammar and its outline."""
-    if ask.shows_prompt:
+    if request.shows_prompt:
         return replace(prompt, echo=model.prompt_text(prompt.token_ids))
-    grammar = grammar_for(ask, model, prompt.token_ids, is_chat=is_chat)
+    grammar = grammar_for(request, model, prompt.token_ids, is_chat=is_chat)
     return replace(prompt, grammar=grammar, outline=model.outline(prompt.token_ids))
 
 
-def _to_fill(prefix: str | tuple[int, ...], ask: GenerationInput, model: TextSide, most_tokens: int) -> Prompt:
+def _to_fill(prefix: str | tuple[int, ...], request: GenerationInput, model: TextSide, most_tokens: int) -> Prompt:
     if not model.infill_stop_ids:
         raise UnsupportedParameter(
             "suffix",
             # Editors look for Ollama's words "does not support insert".
-            f"{ask.model_id} does not support insert: it has no fill-in-the-middle tokens for 'suffix'",
+            f"{request.model_id} does not support insert: it has no fill-in-the-middle tokens for 'suffix'",
             do="leave it out, or use a code model such as Qwen2.5-Coder",
         )
     if not isinstance(prefix, str):
         raise BadParameter("prompt", "'prompt' has token ids", expected="a text, because there is a 'suffix'")
-    return Prompt(model.encode_infill(prefix, ask.suffix, most_tokens=most_tokens), prefix if ask.echo else "")
+    return Prompt(model.encode_infill(prefix, request.suffix, most_tokens=most_tokens), prefix if request.echo else "")
 
 
 def _to_continue(

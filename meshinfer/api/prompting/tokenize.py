@@ -89,9 +89,9 @@ class TokenisingApi(Endpoints):
     @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:
         """The tokens of a text or a conversation."""
-        body, meant, _ = await self._read(request, _TokenizeBody)
-        model_id, directory = meant.model_id, await self._backend.text_directory(meant.model_id)
-        model, own = await configured_text(self._library, directory, meant.settings)
+        body, resolved, _ = await self._read(request, _TokenizeBody)
+        model_id, directory = resolved.model_id, await self._backend.text_directory(resolved.model_id)
+        model, own = await configured_text(self._library, directory, resolved.settings)
         context = await self._backend.usable_context(model_id)
         token_ids = await trio.to_thread.run_sync(_token_ids, body, model_id, model, own, abandon_on_cancel=True)
 
@@ -105,8 +105,8 @@ class TokenisingApi(Endpoints):
     @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text)
     async def _detokenize(self, request: Request) -> Response:
         """The text of tokens, with special tokens by name."""
-        body, meant, model = await self._read(request, _DetokenizeBody)
-        vocab_size = (await self._backend.model_card(meant.model_id)).vocab_size
+        body, resolved, model = await self._read(request, _DetokenizeBody)
+        vocab_size = (await self._backend.model_card(resolved.model_id)).vocab_size
         if (highest := max(body.tokens, default=0)) >= vocab_size:
             raise BadParameter("tokens", f"'tokens' has token {highest}", expected=f"token ids below {vocab_size}")
         return await json_made_in_thread(lambda: dict.fromkeys(("content", "prompt"), _text(body.tokens, model)))
@@ -114,10 +114,10 @@ class TokenisingApi(Endpoints):
     async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, MeantModel, TextSide]:
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await trio.to_thread.run_sync(_parse, given, kind)
-        meant = await up_to_date(
+        resolved = await up_to_date(
             self._backend, await usable_model(self._backend, body.model or await self._only_model())
         )
-        return body, meant, await self._library.get(await self._backend.text_directory(meant.model_id))
+        return body, resolved, await self._library.get(await self._backend.text_directory(resolved.model_id))
 
     async def _only_model(self) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
@@ -152,12 +152,12 @@ def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide, own: Mod
         name = "add_generation_prompt"
         raise UnsupportedParameter(name, f"'{name}': false is not supported", do="leave it out")
     fields = {name: getattr(body, name) for name in ("messages", "tools", "chat_template_kwargs")}
-    ask = to_ask(parse_chat({**fields, "model": model_id, "continue_final_message": body.continue_final_message}))
-    if image := next(sources_in(ask.messages), None):
+    request = to_ask(parse_chat({**fields, "model": model_id, "continue_final_message": body.continue_final_message}))
+    if image := next(sources_in(request.messages), None):
         what = f"'{image.param}' is an image, which has no token ids"
         raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
-    ask = with_defaults(ask, own, given_parameters(fields))
-    return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS, cache_salt=None)[0].token_ids
+    request = with_defaults(request, own, given_parameters(fields))
+    return tokenised_prompts(request, model, model.vocab_size, 0, MOST_COUNTED_TOKENS, cache_salt=None)[0].token_ids
 
 
 def _piece(token_id: int, model: TextSide) -> _Piece:

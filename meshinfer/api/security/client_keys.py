@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from starlette.requests import Request
-from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshinfer.api.errors import Forbidden
 from meshinfer.base.errors import QueueFull
@@ -56,17 +55,6 @@ def valid_keys(records: Iterable[ModelRecord]) -> list[ModelRecord]:
 def client_key_id(request: Request) -> str:
     """The id of the client's key with which the request was admitted. Empty: it has the owner's rights."""
     return request.scope.get("state", {}).get("client_key_id", ANONYMOUS)
-
-
-def closed_to_clients(app: ASGIApp) -> ASGIApp:
-    """Wrap a route that only the owner may use."""
-
-    async def checked(scope: Scope, receive: Receive, send: Send) -> None:
-        if client_key_id(Request(scope)):
-            raise needs_owner(f"use {scope['method']} {scope['path'][:128]}")
-        await app(scope, receive, send)
-
-    return checked
 
 
 def needs_owner(action: str) -> Forbidden:

@@ -41,23 +41,23 @@ def meant_among(name: str, names: ModelNames, parts_of: Collection[str] | None =
     Raises:
         UnknownModel: it can mean several.
     """
-    if meant := whole_model(name, names):
-        return meant
+    if resolved := whole_model(name, names):
+        return resolved
     chosen = _with_part(name, _selectable(names, names.held if parts_of is None else parts_of))
     return (chosen and names.exact(chosen)) or MeantModel(ModelId(id_or_name(name)))
 
 
 def name_to_get(name: str, names: ModelNames, elsewhere: Collection[str] = ()) -> str:
     """As `model_to_get`, also for own models and for the names under which models were pulled."""
-    meant = names.exact(name)
-    return meant.name if meant else model_to_get(name, _selectable(names, names.held), elsewhere)
+    resolved = names.exact(name)
+    return resolved.name if resolved else model_to_get(name, _selectable(names, names.held), elsewhere)
 
 
 def weights_to_get(name: str, names: ModelNames) -> str:
     """The id of the weights that `run` would take."""
     found = {each.name: each.model_id for each in found_models() if not each.problem}
     chosen = name_to_get(name, names, found)
-    return meant.model_id if (meant := names.exact(chosen)) else found.get(chosen, chosen)
+    return resolved.model_id if (resolved := names.exact(chosen)) else found.get(chosen, chosen)
 
 
 def _selectable(names: ModelNames, model_ids: Collection[str]) -> list[str]:

@@ -51,8 +51,8 @@ def pins_at_hand(home: Path | None, model_ids: Sequence[ModelId]) -> tuple[Model
     from meshinfer.cli.agents.model_choice import id_or_name
 
     held = _held(home)
-    meant = {id_or_name(own): own for own in held} | {own: own for own in held}
-    return tuple(dict.fromkeys(meant.get(model_id, model_id) for model_id in model_ids))
+    resolved = {id_or_name(own): own for own in held} | {own: own for own in held}
+    return tuple(dict.fromkeys(resolved.get(model_id, model_id) for model_id in model_ids))
 
 
 def _held(home: Path | None) -> list[ModelId]:

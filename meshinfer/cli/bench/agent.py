@@ -76,8 +76,8 @@ def _running(api: str | None, home: Path | None, api_key: str) -> str | None:
 @contextmanager
 def _started(model: ModelId, home: Path, api_key: str, tell: Callable[[str], None]) -> Generator[Agent]:
     held = [each.model_id for each in store_of(home).held()]
-    if (meant := meant_among(model, home_names(home, api_key, held)).model_id) not in held:
-        raise not_in_mesh(ModelId(meant), held)
+    if (resolved := meant_among(model, home_names(home, api_key, held)).model_id) not in held:
+        raise not_in_mesh(ModelId(resolved), held)
     tell("starting an agent …")
     make_home(home)
     logs = Path(tempfile.mkdtemp(prefix="meshinfer-bench-"))

@@ -74,14 +74,14 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
     for own in names.own_models():
         rows.setdefault(own.model_id, row(own.model_id, "", 0, [f"no laptop has {own.model_id}"]))
     listed = [
-        each | {"id": meant.name, "name": name}
+        each | {"id": resolved.name, "name": name}
         for model_id, each in rows.items()
-        for name, meant in names.listed(ModelId(model_id)).items()
-        if meant.own or each["digest"]
+        for name, resolved in names.listed(ModelId(model_id)).items()
+        if resolved.own or each["digest"]
     ]
     for other in () if api else not_stored(store_of(home), reads_headers=False):
         if not other.problem and (model_id := names.id_here(other.model_id)) not in names.held:
-            is_taken = (meant := names.exact(other.name)) and (meant.own or meant.model_id != model_id)
+            is_taken = (resolved := names.exact(other.name)) and (resolved.own or resolved.model_id != model_id)
             name = model_id if is_taken else other.name
             listed.append(row(name, "", other.size_bytes, [other.program]))
     return listed

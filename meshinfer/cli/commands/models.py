@@ -242,7 +242,7 @@ def pull_model(
     from meshinfer.models.pull import is_path
 
     update_selected(None, home)
-    place, meant = home_or_default(home), model_to_pull(what, home, api_key)
+    place, resolved = home_or_default(home), model_to_pull(what, home, api_key)
     typed, names = as_id or what, home_names(home, api_key, [each.model_id for each in store_of(home).held()])
     if as_id and (taken := names.exact(as_id)) and taken.own and taken.model_id != as_id:
         raise Refused(f"{as_id} is the name of an own model", do=f"choose another, or run `meshinfer rm {as_id}` first")
@@ -262,14 +262,14 @@ def pull_model(
             if card.vision and card.vision.extra not in mesh_offer(api_of(place), api_key)[0]:
                 offer_for_images(card.model_id, card.vision.extra, place, api_key)
 
-    alias = "" if (known := names.exact(what)) and known.own else open_alias(what, meant)
-    stored = store_of(home).manifest(ModelId(as_id or meant)) if alias else None
+    alias = "" if (known := names.exact(what)) and known.own else open_alias(what, resolved)
+    stored = store_of(home).manifest(ModelId(as_id or resolved)) if alias else None
     if stored and as_id and alias_of(stored.origin) == alias:  # it keeps its form
         pull_one(stored.origin)
     elif alias and (as_id or not stored):
         with_form(alias, pull_one, api_of(place), api_key, home, offers_llama=True, must_fit=True)
     else:
-        pull_one(meant)
+        pull_one(resolved)
     if is_path(what):
         _note_modelfile(Path(typed_path(what)).expanduser())
 
@@ -310,8 +310,8 @@ def _spread(
     if as_id or wheel or base or is_path(what) or ((other := find_model(what)) and not other.is_hub_snapshot):
         model_id = get_model(what, home, api_key, as_id=as_id, wheel=wheel, base=base).card.model_id
     else:
-        meant = whole_model(what, mesh_names(api, api_key))
-        model_id = meant.model_id if meant else parse_model_name(what)
+        resolved = whole_model(what, mesh_names(api, api_key))
+        model_id = resolved.model_id if resolved else parse_model_name(what)
     offering_extra(lambda: pull_by_agent(api, api_key, {"model": model_id, "spread": True}), home, api_key)
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
@@ -357,9 +357,9 @@ def _confirmed(name: str, home: Path | None, api_key: str, *, yes: bool) -> str:
     from meshinfer.cli.agents.model_choice import meant_among
 
     names, whole = _model_to_delete(name, home, api_key)
-    meant = whole or meant_among(name, names)
-    model = meant.pulled_as or meant.name
-    if yes or whole or meant.model_id not in names.held:
+    resolved = whole or meant_among(name, names)
+    model = resolved.pulled_as or resolved.name
+    if yes or whole or resolved.model_id not in names.held:
         return model
     if not is_terminal(sys.stdin):
         raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")
@@ -393,16 +393,16 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
 
     place = home_or_default(home)
     names, whole = _model_to_delete(model, home, api_key)
-    meant = whole or MeantModel(parse_model_name(model))
-    model, (records, frees_weights) = meant.pulled_as or meant.name, names.after_removal(meant)
+    resolved = whole or MeantModel(parse_model_name(model))
+    model, (records, frees_weights) = resolved.pulled_as or resolved.name, names.after_removal(resolved)
     if unloads and whole and frees_weights and (api := api_of(place)):
-        for instance in instances_here(api, api_key, meant.model_id):
+        for instance in instances_here(api, api_key, resolved.model_id):
             if not is_answering(instance):
                 delete(api, api_key, f"/instance/{instance['instance_id']}")
     update_selected(None, home)  # an agent of an earlier release would leave copies
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)
-    if api and frees_weights and instances_here(api, api_key, meant.model_id):
+    if api and frees_weights and instances_here(api, api_key, resolved.model_id):
         raise Refused(
             f"{model} is in use: this node has layers of it in memory",
             do=f"`meshinfer unload {model} --api {api}` first",
@@ -411,12 +411,14 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
         answer = delete(api, api_key, f"/models/{quote(model)}")
         remains, others = answer.get("remains", ()), answer.get("weights_kept_for")
     else:
-        is_here = meant.model_id in names.held
-        left = _delete_without_agent(place, meant.model_id) if frees_weights and (is_here or not meant.own) else ()
+        is_here = resolved.model_id in names.held
+        left = (
+            _delete_without_agent(place, resolved.model_id) if frees_weights and (is_here or not resolved.own) else ()
+        )
         with disk_errors(place):
             write_records(place, stamped(records, names.records))
         remains = [{"node_name": "this node", "what": what} for what in left]
-        others = None if frees_weights else names.other_names(meant)
+        others = None if frees_weights else names.other_names(resolved)
     err.print(f"Deleted {model}." + (f" Its weights stay for {', '.join(others)}." if others else ""), soft_wrap=True)
     for each in remains:
         err.print(printable(f"Still on {each['node_name']}: {each['what']}."), markup=False, soft_wrap=True)

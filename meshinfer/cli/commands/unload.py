@@ -53,9 +53,11 @@ def unload(
     if model not in loaded or names.id_here(model) != model:  # a namesake may have the name here
         # An alias means its loaded form, and `llama3.2` its loaded size.
         among_loaded = ModelNames(loaded, names.records)
-        meant = among_loaded.exact(model) if is_alias(model) and model not in names.held else None
-        meant = meant or names.exact(model) or whole_model(model, among_loaded) or meant_among(model, names, loaded)
-        model = meant.model_id
+        resolved = among_loaded.exact(model) if is_alias(model) and model not in names.held else None
+        resolved = (
+            resolved or names.exact(model) or whole_model(model, among_loaded) or meant_among(model, names, loaded)
+        )
+        model = resolved.model_id
     found = [
         each["instance_id"]
         for each in instances

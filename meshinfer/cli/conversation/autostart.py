@@ -109,8 +109,8 @@ def provide_model(
         {each.name: each.model_id for each in found_models() if not each.problem or each.name == name} if is_own else {}
     )
     what = name if is_path(name) else name_to_get(name, names, found)
-    meant = None if is_path(name) else names.exact(what)
-    what = meant.model_id if meant else what
+    resolved = None if is_path(name) else names.exact(what)
+    what = resolved.model_id if resolved else what
 
     def pull(what: str) -> str:
         if is_own:
@@ -121,21 +121,21 @@ def provide_model(
             raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
         return pull_by_agent(url, api_key, {"model": what, "listed_as": _whole_or_alias(name, what)})
 
-    model = what if meant else found.get(what, what)
-    if model not in names.held or (names.is_unlisted(model) and not (meant and meant.own)):
-        if not meant and (alias := open_alias(name, what)):
+    model = what if resolved else found.get(what, what)
+    if model not in names.held or (names.is_unlisted(model) and not (resolved and resolved.own)):
+        if not resolved and (alias := open_alias(name, what)):
             fit = {"must_fit": not experts_on_disk, "experts_on_disk": experts_on_disk}
             return with_form(alias, pull, url, api_key, home, wanted=form, offers_llama=is_own, **fit)
         model = pull(what)
     if is_own:
         advise_if_slow(model, url, api_key, home)
-    return meant.name if meant else model
+    return resolved.name if resolved else model
 
 
 def keep_name(typed: str, model_id: str, before: ModelNames, home: Path, api_key: str) -> None:
     """Let lists show a model under the name by which it was pulled. `before` are the names from before the pull."""
-    meant = before.exact(typed)
-    name = typed if meant and meant.own else _whole_or_alias(typed, model_id)
+    resolved = before.exact(typed)
+    name = typed if resolved and resolved.own else _whole_or_alias(typed, model_id)
     if records := before.after_pull(name, ModelId(model_id)):
         with suppress(OSError, NoAgent):  # the model is stored, and has its id
             write_records(home, stamped(records, before.records))
@@ -145,8 +145,8 @@ def keep_name(typed: str, model_id: str, before: ModelNames, home: Path, api_key
 
 def _whole_or_alias(typed: str, model_id: str) -> str:
     """`typed` if it is a whole name of the model. Lists are not to show a path or a part of a name."""
-    meant = None if is_path(typed) else whole_model(typed, ModelNames([model_id]))
-    return typed if meant and meant.model_id == model_id else alias_of(model_id)
+    resolved = None if is_path(typed) else whole_model(typed, ModelNames([model_id]))
+    return typed if resolved and resolved.model_id == model_id else alias_of(model_id)
 
 
 def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
@@ -158,8 +158,8 @@ def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
     if is_path(what):
         return what
     names = home_names(home, api_key, [each.model_id for each in store_of(home).held()])
-    if (meant := names.exact(what)) and (meant.own or not (is_alias(what) or "/" in what)):
-        return meant.model_id
+    if (resolved := names.exact(what)) and (resolved.own or not (is_alias(what) or "/" in what)):
+        return resolved.model_id
     if other := find_model(what):  # an alias also finds its forms, among which the pull has yet to choose
         return id_or_name(what) if open_alias(what, id_or_name(what)) and alias_of(other.model_id) else what
     found = found_models()

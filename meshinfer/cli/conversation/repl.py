@@ -283,9 +283,9 @@ class Conversation:
     def _model(self, name: str) -> None:
         if name:
             names = mesh_names(self.dials.url, self.dials.api_key)
-            meant = meant_among(name, names)
-            model = meant.name
-            if meant.model_id not in names.held and not meant.found:
+            resolved = meant_among(name, names)
+            model = resolved.name
+            if resolved.model_id not in names.held and not resolved.found:
                 raise UnknownModel(
                     f"the mesh has no model {name!r}", do=f"/list shows its models; `meshinfer pull {name}` gets one"
                 )

@@ -146,9 +146,9 @@ def _from_mesh(
     except MeshinferError as error:
         err.print(f"Not copied from the mesh: {error}", markup=False)
         return None
-    if (meant := whole_model(what, ModelNames(held))) is None:
+    if (resolved := whole_model(what, ModelNames(held))) is None:
         return None
-    stored = store.manifest(model_id := meant.model_id)
+    stored = store.manifest(model_id := resolved.model_id)
     if model_id not in held or (stored and not stored.source.startswith("peer ")):
         return None
     try:

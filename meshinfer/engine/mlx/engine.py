@@ -50,7 +50,7 @@ class MlxEngine(Engine):
     """Runs mlx-lm's models on Metal, CUDA or a CPU."""
 
     def __init__(self) -> None:
-        self._stepper: MlxStage | None = None
+        self._stage: MlxStage | None = None
         self._weight_bytes = 0
         """Of the seat's own layers."""
         self._loaded_bytes = 0
@@ -120,7 +120,7 @@ class MlxEngine(Engine):
             kv_format=placement.kv_format,
             expert_slots=seat.offload.expert_slots,
         )
-        self._stepper = stepper = MlxStage(
+        self._stage = stage = MlxStage(
             loaded,
             max_rows=placement.concurrency,
             max_tokens=max_step_tokens(load),
@@ -130,11 +130,11 @@ class MlxEngine(Engine):
         self._weight_bytes = read_memory().active
         bound_freed_buffers(_freed_buffers_bytes(platform, load, self._weight_bytes))
         if load.draft_path and not placement.mtp:
-            stepper.draft = _load_draft(platform, load, loaded, progress)
-            if stepper.draft is None:
-                self._drop_draft(stepper)
+            stage.draft = _load_draft(platform, load, loaded, progress)
+            if stage.draft is None:
+                self._drop_draft(stage)
         if placement.mtp and loaded.stage.is_last and loaded.leads and (load.draft_path or not placement.draft):
-            stepper.mtp = load_head(
+            stage.mtp = load_head(
                 Path(load.model_path),
                 Path(load.draft_path or load.model_path),
                 loaded,
@@ -144,9 +144,9 @@ class MlxEngine(Engine):
             )
         self._loaded_bytes = read_memory().active
         self._files_pending = files_pending
-        self._set_vision(stepper, load)
+        self._set_vision(stage, load)
         self._bound_queued_work(load)
-        return stepper
+        return stage
 
     def load_embedder(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Embedder:
         platform = _prepared()
@@ -159,13 +159,13 @@ class MlxEngine(Engine):
         return embedder
 
     def rebind(self, load: LoadSeat) -> None:
-        if self._stepper is not None and self._stepper.draft is not None and not load.placement.draft:
-            self._drop_draft(self._stepper)
-        if self._stepper is not None:
-            self._stepper.set_kv_format(load.placement.kv_format)
-            self._set_vision(self._stepper, load)
-        if self._stepper is not None and self._stepper.mtp is not None and not load.placement.mtp:
-            self._drop_draft(self._stepper)
+        if self._stage is not None and self._stage.draft is not None and not load.placement.draft:
+            self._drop_draft(self._stage)
+        if self._stage is not None:
+            self._stage.set_kv_format(load.placement.kv_format)
+            self._set_vision(self._stage, load)
+        if self._stage is not None and self._stage.mtp is not None and not load.placement.mtp:
+            self._drop_draft(self._stage)
         self._bound_queued_work(load)
 
     def sampler(self) -> Sampler:
@@ -179,24 +179,24 @@ class MlxEngine(Engine):
 
         return reporting_out_of_memory()
 
-    def _set_vision(self, stepper: MlxStage, load: LoadSeat) -> None:
+    def _set_vision(self, stage: MlxStage, load: LoadSeat) -> None:
         """Give the first seat a vision encoder, which reads nothing yet, or free it."""
         if not (load.placement.vision and load.seat_index == 0):
-            stepper.vision, self._tower_bytes = None, 0
-        elif stepper.vision is None:
+            stage.vision, self._tower_bytes = None, 0
+        elif stage.vision is None:
             from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
 
-            stepper.vision = encoder = MlxVisionEncoder(Path(load.model_path), _prepared(), self._files_pending)
+            stage.vision = encoder = MlxVisionEncoder(Path(load.model_path), _prepared(), self._files_pending)
             self._tower_bytes = encoder.weight_bytes
 
-    def _drop_draft(self, stepper: MlxStage) -> None:
+    def _drop_draft(self, stage: MlxStage) -> None:
         """Free the draft model or the MTP head. A seat never has both."""
         from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
         from meshinfer.engine.mlx.machine.memory import wire_weights
 
-        if isinstance(stepper.mtp, MlxMtpHead):
-            stepper.mtp.release()
-        stepper.draft = stepper.mtp = None
+        if isinstance(stage.mtp, MlxMtpHead):
+            stage.mtp.release()
+        stage.draft = stage.mtp = None
         gc.collect()
         wire_weights(self._weight_bytes)  # otherwise KV caches would be wired in its place
 

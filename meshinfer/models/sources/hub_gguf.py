@@ -54,14 +54,6 @@ def tagged_id(repository: HubRepository, first_file: str) -> str:
     return with_tag(repository.name, repository.tag or quantisation_of(first_file))
 
 
-def describe_gguf(
-    repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
-) -> ModelCard:
-    """The card that the model will have after a pull, from the headers of its files. Raises as `gguf_headers`."""
-    with gguf_headers(repository, revision, files, watch) as (_, card, _):
-        return card
-
-
 @contextmanager
 def gguf_headers(
     repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver

@@ -30,8 +30,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import OutOfMemory
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start
-from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start, shared_length
 from meshinfer.pipeline.caching.rolling_snapshots import saved_position
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
 

@@ -40,6 +40,7 @@ from typing import Generic, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
+from meshinfer.caches.blocks import shared_length
 from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.replay_log import ReplayLog
@@ -61,21 +62,8 @@ _LOG_ENDS_PART = 8
 """For models with snapshots, the ends of logs may take an eighth of the memory from the prefix cache. Without them, a failover
 computes again from the latest snapshot."""
 
-_COMPARED_TOKENS = 256
-"""Tokens that are compared at once."""
-
 
 _Cache = TypeVar("_Cache", bound=SequenceCache)
-
-
-def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
-    """Length of the common prefix. Both must be lists, or both tuples."""
-    most = min(len(one), len(other))
-    for start in range(0, most, _COMPARED_TOKENS):
-        end = min(start + _COMPARED_TOKENS, most)
-        if one[start:end] != other[start:end]:
-            return next(index for index in range(start, end) if one[index] != other[index])
-    return most
 
 
 @dataclass(slots=True)

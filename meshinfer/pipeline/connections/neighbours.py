@@ -63,19 +63,19 @@ class Neighbours:
         return True
 
     def connect_group(
-        self, stepper: PipelineStage, progress: RunnerCounters, exchange: Callable[..., RankExchange]
+        self, stage: PipelineStage, progress: RunnerCounters, exchange: Callable[..., RankExchange]
     ) -> None:
         """Set up all-reduce and the engine's transport, if the placement has them. All channels must be open."""
         if not self._group:
             return
         others = [self._opened[key] for key in self._group]
         all_reduce = exchange(self._load.epoch, others, progress, self._check)
-        stepper.set_exchange(all_reduce.exchange)
+        stage.set_exchange(all_reduce.exchange)
         if (kind := self._load.placement.channel) != DIRECT:
             rank = sum(other.seat < self._load.seat_index for other in others)
-            self._engine_channel = stepper.open_channel(kind, rank, others, all_reduce, progress, self._check)
+            self._engine_channel = stage.open_channel(kind, rank, others, all_reduce, progress, self._check)
             if is_ring_pipeline(self._load.placement):
-                self._engine_hop = self._engine_channel.pipeline_hop(stepper.max_payload_bytes)
+                self._engine_hop = self._engine_channel.pipeline_hop(stage.max_payload_bytes)
 
     def step(self) -> AbstractContextManager[None]:
         """A context for computing a step. It raises PipelineBroken if a rank on the engine's transport is lost."""

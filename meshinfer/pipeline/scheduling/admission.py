@@ -23,7 +23,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from meshinfer.pipeline.caching.prefix_cache import shared_length
+from meshinfer.caches.blocks import shared_length
 from meshinfer.pipeline.caching.resume import ResumedSession
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
 from meshinfer.pipeline.connections.channel import Channel, send_record
@@ -42,7 +42,7 @@ from meshinfer.wire.steps import MAX_STARTED, SessionStart, StepControl
 log = logging.getLogger(__name__)
 
 LONG_PROMPT_TOKENS = 512
-"""A first stage that has joined in a repair asks the others about prompts of this length, even without a hit of its own. That takes
+"""From this length, a first stage that joined in a repair does a cache lookup even without a hit of its own. That takes
 one traversal of the pipeline: less than 1 % of their prefill."""
 _COMMON_TOKENS = 256
 """The shortest common prefix that is worth waiting for. Its last block and snapshot are stored this many tokens later."""
@@ -55,18 +55,18 @@ class SessionAdmission:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: PipelineStage,
+        stage: PipelineStage,
         batches: MicroBatches,
         shares: FairShare,
         images: ImageEncoding,
         pending: PendingSteps,
     ) -> None:
-        self._stepper, self._pending = stepper, pending
+        self._stage, self._pending = stage, pending
         self._batches, self._shares, self._images = batches, shares, images
         self._pool = KvPool(load.placement.pool_tokens)
-        self._max_running = min(load.placement.concurrency, stepper.max_rows)
-        self._is_newcomer = len(load.placement.stages) > 1 and load.epoch > 1 and not stepper.sessions.kept
-        self.waiting = WaitingSessions(load, stepper.vocab_size, takes_images=stepper.vision is not None)
+        self._max_running = min(load.placement.concurrency, stage.max_rows)
+        self._is_newcomer = len(load.placement.stages) > 1 and load.epoch > 1 and not stage.sessions.kept
+        self.waiting = WaitingSessions(load, stage.vocab_size, takes_images=stage.vision is not None)
         self.running: dict[int, ScheduledSession] = {}
         """By number: the sessions in all other phases."""
         self._numbers = 0
@@ -116,7 +116,7 @@ class SessionAdmission:
 
     def _leaders(self, own: OpenSession) -> dict[int, int]:
         """The sessions that are about to store a prefix of this prompt which the prefix cache lacks."""
-        if not (own.shares_caches and self._stepper.reader):
+        if not (own.shares_caches and self._stage.reader):
             return {}
         prompts = {one.number: one.record for one in (*self.waiting, *self.running.values()) if not one.generated}
         common = {
@@ -138,7 +138,7 @@ class SessionAdmission:
         )
 
     def admit_waiting(self, now: float) -> bool:
-        """Admit the sessions that fit. False if a step has to carry the unsent ends first: a session may continue one."""
+        """Admit the sessions that fit. False if a step must first carry the unsent ends, whose KV caches they may reuse."""
         while self.waiting and len(self._unsent_starts) < MAX_STARTED:
             if self._preempt_for_begun():
                 continue
@@ -154,7 +154,7 @@ class SessionAdmission:
         """The waiting session that can be admitted now."""
         if not self.waiting or len(self.running) >= self._max_running:
             return None
-        kept = self._stepper.sessions
+        kept = self._stage.sessions
         has_slot = len(self.running) + kept.places_held(now) < self._max_running
         waiting = [one for one in self.waiting.in_order(self.running.values()) if has_slot or one.has_begun]
         waiting = [one for one in waiting if not self.is_following(one)]
@@ -194,7 +194,7 @@ class SessionAdmission:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
     def advance_phases(self) -> None:
-        """Let sessions prefill whose resume plans are carried out, and decode whose prompts are prefilled."""
+        """Move resumed sessions to prefill, and prefilled ones to decode."""
         for number, resuming in self.resuming().items():
             if resuming.plan is None or resuming.next_step or not resuming.can_continue:
                 continue
@@ -209,13 +209,13 @@ class SessionAdmission:
         """The longest cache hit of this stage, in memory or on disk."""
         if not record.shares_caches:
             return 0
-        tokens, reader = record.token_ids, self._stepper.reader
+        tokens, reader = record.token_ids, self._stage.reader
         stored = reader.positions(tokens, len(tokens) - 1, record.cache_salt) if reader else ()
-        return max((self._stepper.sessions.usable_length(tokens, record.cache_salt), *stored))
+        return max((self._stage.sessions.usable_length(tokens, record.cache_salt), *stored))
 
     def _snapshots_for(self, session: ScheduledSession, cached: int) -> tuple[int, ...]:
-        record, kept = session.record, self._stepper.sessions
-        if not (self._stepper.needs_snapshots and record.shares_caches):
+        record, kept = session.record, self._stage.sessions
+        if not (self._stage.needs_snapshots and record.shares_caches):
             return ()
         tokens = record.token_ids
         held, shared = kept.snapshot_positions(tokens, record.cache_salt), kept.shared_length(tokens, record.cache_salt)
@@ -223,10 +223,8 @@ class SessionAdmission:
         return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
-        """Whether this stage has a hit in memory that saves a session at `position` more time than a cache lookup takes."""
-        return (
-            self._stepper.sessions.usable_length(record.token_ids, record.cache_salt) >= position + LEAST_SHARED_TOKENS
-        )
+        """Whether a prefix cache hit in memory reaches far enough beyond `position` to pay for a cache lookup."""
+        return self._stage.sessions.usable_length(record.token_ids, record.cache_salt) >= position + LEAST_SHARED_TOKENS
 
     # --- the KV pool ----------------------------------------------------------------------------
 
@@ -242,7 +240,7 @@ class SessionAdmission:
         return self._batches.reduce_padding() or self._preempt(max(self.running.values(), key=lambda one: one.age))
 
     def restart_overtaken(self) -> None:
-        """Restart prompts of which an ended session has computed more: a retry may arrive before the cancel."""
+        """Restart prefills that now have a longer cache hit. A retry can arrive before its first attempt is cancelled."""
         for number, positions in self._batches.prompts().items():
             session = self.running[number]
             if (
@@ -253,7 +251,7 @@ class SessionAdmission:
                 self._preempt(session)
 
     def _preempt_for_begun(self) -> bool:
-        """Preempt a younger session that has not begun, if it is in the way of one that has. Returns whether it did."""
+        """Preempt a younger session without output if it blocks one that has produced tokens. Returns whether it did."""
         if not next(iter(self.waiting)).has_begun:
             return False
         first = self.waiting.next(self.running.values())

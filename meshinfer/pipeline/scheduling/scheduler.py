@@ -69,14 +69,13 @@ from meshinfer.wire.steps import DiskRestore, Kept, StepAnswer, StepControl
 log = logging.getLogger(__name__)
 
 REPORT_SECONDS = 1.0
-"""While steps are answered, sessions that get no tokens hear this often that the instance makes progress."""
+"""Interval of progress reports to sessions that get no tokens while the pipeline works."""
 LEAST_WAIT_SECONDS = 0.1
-"""If the time for a step is over before this stage begins to wait, its answer may still lie in the socket."""
+"""The shortest wait for an overdue step: its answer may already be in the socket."""
 HELD_UP_SECONDS = 0.5
-"""A wait that ends so much later than it should means that this process was stopped: the other stages may have been, too, or
-their answer lies in the socket. The time for the step then begins again."""
+"""A wait that overruns by this much means that this process was suspended. The step's timeout then restarts."""
 ENCODING_SECONDS = 0.1
-"""A turn of the vision encoder has slices until this time is over: some take microseconds. Raising it delays others' tokens."""
+"""A turn of the vision encoder runs slices for this long, since some take microseconds. Raising it delays others' tokens."""
 
 
 class Scheduler:
@@ -84,17 +83,15 @@ class Scheduler:
 
     Args:
         load: the seat and its instance.
-        stepper: this stage's layers; only its limits and its prefix cache are read here.
+        stage: this stage's layers; only its limits and its prefix cache are read here.
         images: the images of the running sessions.
         clock: the time in seconds.
     """
 
-    def __init__(
-        self, load: LoadSeat, stepper: PipelineStage, images: ImageEncoding, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, load: LoadSeat, stage: PipelineStage, images: ImageEncoding, clock: Callable[[], float]) -> None:
         placement = load.placement
         self._now = clock
-        self._stepper = stepper
+        self._stage = stage
         self.images = images
         self._stages = len(placement.stages)
         self._max_step_tokens = max_step_tokens(load)
@@ -106,7 +103,7 @@ class Scheduler:
         self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds)
         self._reported_at = 0.0
         most_scores = 0 if self._in_flight.fuses_attention else load.chunk_tokens * placement.context_tokens
-        self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None
+        self._rolling = RollingSnapshots(placement) if stage.needs_snapshots else None
         self._chunks = ChunkSize(
             load.chunk_tokens,
             self._stages,
@@ -115,22 +112,22 @@ class Scheduler:
             self._in_flight.chunk_halvings,
             self._in_flight.chunk_cost,
         )
-        all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
-        speculates = self._in_flight.speculates and stepper.can_speculate and all_can_drop
+        all_can_drop = stage.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
+        speculates = self._in_flight.speculates and stage.can_speculate and all_can_drop
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
             guesses=speculates,
-            rolls_back=not stepper.is_truncatable,
+            rolls_back=not stage.is_truncatable,
             spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - it is built from the batches
         )
-        self.drafts = _draft_source(load, stepper, self._batches.lookup_budget.times) if speculates else DraftSource()
+        self.drafts = _draft_source(load, stage, self._batches.lookup_budget.times) if speculates else DraftSource()
         if speculates:
             self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
         else:
             self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self._admission: SessionAdmission = SessionAdmission(
-            load, stepper, self._batches, self._shares, images, self._pending
+            load, stage, self._batches, self._shares, images, self._pending
         )
         self._running: Mapping[int, ScheduledSession] = self._admission.running
         self._uncollected: DiskRestore | None = None
@@ -203,7 +200,9 @@ class Scheduler:
         """What the loop has to do now; None if there is nothing."""
         if restore := self._uncollected:
             self._uncollected = None
-            return self._number(StepControl(restore=replace(restore, collects=True)))  # before its session's end
+            return self._number(
+                StepControl(restore=replace(restore, collects=True))
+            )  # before a step can end its session
         if not self._admit():
             return self._issue(StepControl())
         if action := self._next_work():
@@ -213,7 +212,7 @@ class Scheduler:
             return self._issue(StepControl())
         if self._pending.awaits_answer:
             return self._while_in_flight()
-        return AwaitMessage(REPORT_SECONDS, self._now()) if self.images else None  # an image's file
+        return AwaitMessage(REPORT_SECONDS, self._now()) if self.images else None  # wait for an image's file
 
     def _admit(self) -> bool:
         """Admit and restart sessions. False if a step has to add ended sessions to the prefix cache first."""
@@ -252,10 +251,10 @@ class Scheduler:
                         return None
 
     def _next_turn(self, prompts: Mapping[int, range]) -> Turn | None:
-        """Whose step is next. Whatever their shares, micro-batches run between two chunks: no gap is longer than one."""
+        """Whose step is next. Every micro-batch decodes between two prefill chunks, so a token waits for one chunk at most."""
         batches, resuming = self._batches, self._admission.resuming()
         if (prompts or resuming) and (ahead := batches.ahead()):
-            return ahead[0]  # the GPU computes it before any chunk, and a session that joins would make it useless
+            return ahead[0]  # already submitted to the GPU; a session that joins would invalidate it
         prefills = [*(number for number, each in resuming.items() if each.has_step), *prompts]
         if self.images:
             starts = {number: at for number, each in resuming.items() if (at := each.computes_from) is not None}
@@ -339,7 +338,7 @@ class Scheduler:
         """The next step, with all that travels beside its forward pass."""
         control = self._admission.with_changes(control)
         if self._rolling:
-            control = self._rolling.mark(control, self._stepper.cache_sizes, self._now())
+            control = self._rolling.mark(control, self._stage.cache_sizes, self._now())
         if len(self._running) == len(control.rows) == 1:
             (session,) = self._running.values()
             if session.record.guesses:
@@ -428,8 +427,8 @@ class Scheduler:
             raise ProtocolError(
                 f"tokens of {len(answer.tokens)} sessions", expected=f"those of the {len(rows)} sessions in the step"
             )
-        if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
-            raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
+        if max(token.token_id for token in answer.tokens) >= self._stage.vocab_size:
+            raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stage.vocab_size}")
         is_typical = pending.is_decode and pending.tells_time and self._batches.only
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
         after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
@@ -482,17 +481,17 @@ class Scheduler:
             send_record(session.channel, SessionFailed(session.record.session_id, code, what))
 
 
-def _draft_source(load: LoadSeat, stepper: PipelineStage, times: StepTimes) -> DraftSource:
+def _draft_source(load: LoadSeat, stage: PipelineStage, times: StepTimes) -> DraftSource:
     if load.placement.mtp:
-        return HeadDrafting(stepper.vocab_size, times)
+        return HeadDrafting(stage.vocab_size, times)
     return (
         Drafting(
-            stepper.draft,
+            stage.draft,
             is_alone=len(load.placement.stages) == 1,
             times=times,
-            stops_early=not stepper.sampler.waits_for_device,
+            stops_early=not stage.sampler.waits_for_device,
         )
-        if stepper.draft
+        if stage.draft
         else DraftSource()
     )
 

@@ -53,7 +53,7 @@ def submit_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl,
         scheduler.ran_ahead(control)
 
 
-def reply_with_layout(scheduler: Scheduler, ask: AskLayout, channel: Channel) -> None:
+def reply_with_layout(scheduler: Scheduler, request: AskLayout, channel: Channel) -> None:
     """Send an origin the tokens of an image. That may load the vision encoder."""
-    send_record(channel, scheduler.images.layout(ask))
+    send_record(channel, scheduler.images.layout(request))
     scheduler.was_busy()

@@ -23,8 +23,8 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.caches.blocks import shared_length
 from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
-from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.speculation.step_times import StepTimes

@@ -89,10 +89,6 @@ class StepTimes:
         verifying = self._factors[min(draft_tokens, MOST_GUESSED)] if draft_tokens else 1.0
         return max(1.0, verifying) * (1 + rollbacks * max(0.0, self._factors[_ROLLBACK] - 1))
 
-    def added_seconds(self, draft_tokens: int, rollbacks: float) -> float:
-        """What draft tokens add to the time of a step, with this expected number of rollbacks."""
-        return (self.plain_seconds or 0.0) * (self.cost(draft_tokens, rollbacks) - 1)
-
     def best_length(
         self, acceptance: Sequence[float], each: float = 0.0, once: float = 0.0, least_gain: float = LEAST_GAIN
     ) -> tuple[int, float]:

@@ -66,13 +66,13 @@ class ImageEncoding:
         """The session whose image is being encoded, if there is one."""
         return self._encoding[:1] if self._encoding else ()
 
-    def layout(self, ask: AskLayout) -> LayoutReply | SessionFailed:
+    def layout(self, request: AskLayout) -> LayoutReply | SessionFailed:
         """The reply to an origin."""
         try:
             with self._encoder() as encoder:
-                return LayoutReply(ask.session_id, encoder.layout(ask.width, ask.height))
+                return LayoutReply(request.session_id, encoder.layout(request.width, request.height))
         except MeshinferError as error:
-            return SessionFailed(ask.session_id, error.code, str(error)[:2048])
+            return SessionFailed(request.session_id, error.code, str(error)[:2048])
 
     def add(self, session: ScheduledSession) -> None:
         if session.record.images:

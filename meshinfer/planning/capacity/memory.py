@@ -99,24 +99,25 @@ def seat_memory(
     draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
     has_head = placement.mtp and seat.end == card.layer_count
     head_weights, head_cache = mtp_bytes(card, seat.start, arithmetic) if has_head else (0, 0)
-    terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
-    cache = cache_bytes(card, seat.start, seat.end, *terms)
+    context, concurrency, chunk = placement.context_tokens, placement.concurrency, prefill_chunk_tokens
+    cache = cache_bytes(card, seat.start, seat.end, context, concurrency, arithmetic, chunk)
     snapshot = snapshot_bytes(card, seat.start, seat.end, placement.pool_tokens, arithmetic)
     if seat.ranks > 1:
         # mlx-lm shards the layers and their KV caches; every rank holds the whole embedding, norms and LM head.
-        layers = [layer.weights.resident(arithmetic) for layer in card.layers[seat.start : seat.end]]
+        indices = range(seat.start, seat.end)
+        layers = [card.layers[at].weights.resident(arithmetic) for at in indices]
         weights += _bytes_per_rank(layers, seat.ranks) - sum(layers)
-        caches = (cache_bytes(card, layer, layer + 1, *terms) for layer in range(seat.start, seat.end))
+        caches = (cache_bytes(card, at, at + 1, context, concurrency, arithmetic, chunk) for at in indices)
         cache = _bytes_per_rank(caches, seat.ranks)
-        tokens = placement.pool_tokens
-        parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
+        parts = (snapshot_bytes(card, at, at + 1, placement.pool_tokens, arithmetic) for at in indices)
         snapshot = _bytes_per_rank(parts, seat.ranks)
     vision_weights, vision_working = vision_bytes(card, arithmetic) if seat.start == 0 else (0, 0)
     slots = seat.offload.expert_slots
     on_disk = sum(_disk_bytes(layer, arithmetic, slots) for layer in card.layers[seat.start : seat.end]) if slots else 0
     weights += _read_buffer_bytes(card, arithmetic, slots) - on_disk
     is_alone = seat.start == card.layer_count - 1 and seat.ranks == 1
-    working = activation_bytes(card, *terms, has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill)
+    peak = partial(activation_bytes, card, context, concurrency, arithmetic, chunk)
+    working = peak(has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill)
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights + head_weights + vision_weights,
@@ -410,8 +411,8 @@ class RangeNeeds:
                 snapshot = snapshot_bytes(card, index, index + 1, context_tokens * concurrency, arithmetic)
                 bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
-        terms = (card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
-        working = partial(activation_bytes, *terms, lacks_fused_prefill=lacks_fused_prefill)
+        peak = partial(activation_bytes, card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
+        working = partial(peak, lacks_fused_prefill=lacks_fused_prefill)
         activations = working()
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),

@@ -91,8 +91,8 @@ class BlockWaits:
         settled, cards = set[int](), self._node.mesh.topology().by_id
 
         async def wait_for(index: int) -> None:
-            ask, wait = AwaitBlocks(placement, index, awaited, conversation), CacheWait()
-            while wait.goes_on(lag := await self._ask(ask), trio.current_time()):
+            request, wait = AwaitBlocks(placement, index, awaited, conversation), CacheWait()
+            while wait.goes_on(lag := await self._ask(request), trio.current_time()):
                 waiting()
             if lag.is_settled:
                 settled.add(index)
@@ -103,18 +103,18 @@ class BlockWaits:
                     nursery.start_soon(wait_for, index)
         return settled
 
-    async def _ask(self, ask: AwaitBlocks) -> CacheLag:
+    async def _ask(self, request: AwaitBlocks) -> CacheLag:
         """One long poll. It ends early if the node falls silent."""
-        node_id, mesh, lag = ask.placement.seats[ask.seat_index].node_id, self._node.mesh, CacheLag()
+        node_id, mesh, lag = request.placement.seats[request.seat_index].node_id, self._node.mesh, CacheLag()
 
         async def call() -> None:
             nonlocal lag
             try:
                 if node_id == self._node.node_id:
-                    lag = await self.own.hurry(ask)
+                    lag = await self.own.hurry(request)
                 else:
                     async with self._slots[node_id]:
-                        lag = decode(CacheLag, await mesh.call(node_id, AWAIT_BLOCKS, encode(ask), CALL_SECONDS))
+                        lag = decode(CacheLag, await mesh.call(node_id, AWAIT_BLOCKS, encode(request), CALL_SECONDS))
             except MeshinferError as error:
                 log.info("not waiting for the cached blocks of %s: %s", self._node.called(node_id), error)
 

@@ -114,54 +114,54 @@ class SeatBlocks:
     async def _on_await(self, _peer: NodeId, payload: bytes) -> bytes:
         return encode(await self.hurry(decode(AwaitBlocks, payload)))
 
-    async def hurry(self, ask: AwaitBlocks) -> CacheLag:
+    async def hurry(self, request: AwaitBlocks) -> CacheLag:
         """Fetch the awaited blocks first, if that is faster than computing them. Waits up to `POLL_SECONDS` for them.
 
         Raises:
             BadInput: the seat is not this node's. UnknownModel, PeerLost: the model's card is not available.
         """
-        placement, index = ask.placement, ask.seat_index
+        placement, index = request.placement, request.seat_index
         placement.validate()
         if index >= len(placement.seats) or placement.seats[index].node_id != self._node.node_id:
             raise BadInput(f"seat {index} of placement {placement.placement_id} is not this node's")
         scope, own = CacheScope.of_seat(placement, index), self._node.own_card()
         is_off = self._nursery is None or not own.stores_cache or own.draining
-        if is_off or (ask.awaited == "prompt" and self._is_settled(scope)):
+        if is_off or (request.awaited == "prompt" and self._is_settled(scope)):
             return CacheLag(is_settled=True)
         card, stored_tokens, kind = (await self._node.model_cards.get(placement.model_id)).card, 0, None
-        if ask.conversation is not None:
+        if request.conversation is not None:
             if not (block_format := self._block_format(placement, index)):
                 return CacheLag()
             kind = CacheKind(scope.model_id, scope.model_digest, scope.engine, block_format, scope.rank, scope.ranks)
-            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, ask.conversation))
-            if stored_tokens == BLOCK_TOKENS * len(ask.conversation.digests) and not card.needs_snapshots:
+            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, request.conversation))
+            if stored_tokens == BLOCK_TOKENS * len(request.conversation.digests) and not card.needs_snapshots:
                 return CacheLag()
         # New sessions must not keep a pull from settling.
         pull = (
             self._jobs[scope].pull
-            if ask.awaited == "prompt" and scope in self._jobs
+            if request.awaited == "prompt" and scope in self._jobs
             else self._follow(placement, index)
         )
-        with trio.move_on_after(self._refresh_seconds(ask, card, stored_tokens)):
+        with trio.move_on_after(self._refresh_seconds(request, card, stored_tokens)):
             await pull.refresh().wait()
-        keys = self._awaited(ask, pull, card)
-        lag = await self._lag(ask, pull, keys, card, stored_tokens)
+        keys = self._awaited(request, pull, card)
+        lag = await self._lag(request, pull, keys, card, stored_tokens)
         if not lag.is_worth_waiting:
             return lag
         pull.hurry(keys)
         with trio.move_on_after(POLL_SECONDS):
             await pull.wait_for(keys)
-        if kind and ask.conversation:  # with the old length, the blocks that have arrived would look like a gap
-            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, ask.conversation))
-        return await self._lag(ask, pull, keys, card, stored_tokens)
+        if kind and request.conversation:  # with the old length, the blocks that have arrived would look like a gap
+            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, request.conversation))
+        return await self._lag(request, pull, keys, card, stored_tokens)
 
-    def _refresh_seconds(self, ask: AwaitBlocks, card: ModelCard, stored_tokens: int) -> float:
+    def _refresh_seconds(self, request: AwaitBlocks, card: ModelCard, stored_tokens: int) -> float:
         topology = self._node.mesh.topology()
-        if not topology.by_id.keys() >= {*ask.placement.node_ids}:
+        if not topology.by_id.keys() >= {*request.placement.node_ids}:
             return LEAST_REFRESH_SECONDS
-        if ask.conversation is None:
+        if request.conversation is None:
             return REFRESH_SECONDS
-        prefill = prefill_seconds(ask.placement, topology, card, stored_tokens, ask.conversation.tokens)
+        prefill = prefill_seconds(request.placement, topology, card, stored_tokens, request.conversation.tokens)
         return min(max(prefill, LEAST_REFRESH_SECONDS), REFRESH_SECONDS)
 
     def _stored_tokens(self, kind: CacheKind, scope: CacheScope, conversation: ConversationDigests) -> int:
@@ -169,11 +169,11 @@ class SeatBlocks:
         return BLOCK_TOKENS * sum(1 for _ in takewhile(has, conversation.full_blocks()))
 
     @staticmethod
-    def _awaited(ask: AwaitBlocks, pull: SeatPull, card: ModelCard) -> set[BlockKey]:
-        if ask.conversation is None:
-            return {want.key for want in (pull.wants if ask.awaited == "all" else _running(pull))}
+    def _awaited(request: AwaitBlocks, pull: SeatPull, card: ModelCard) -> set[BlockKey]:
+        if request.conversation is None:
+            return {want.key for want in (pull.wants if request.awaited == "all" else _running(pull))}
         chain = sorted(
-            (key for key in pull.listed if ask.conversation.may_have(key.name)), key=lambda key: key.name.end
+            (key for key in pull.listed if request.conversation.may_have(key.name)), key=lambda key: key.name.end
         )
         full = [key for key in chain if not key.name.with_state and key.name.end % BLOCK_TOKENS == 0]
         if not card.needs_snapshots:
@@ -184,28 +184,30 @@ class SeatBlocks:
         return {*snapshots, *(key for key in full if key.name.end <= reach)}
 
     async def _lag(
-        self, ask: AwaitBlocks, pull: SeatPull, keys: set[BlockKey], card: ModelCard, stored_tokens: int
+        self, request: AwaitBlocks, pull: SeatPull, keys: set[BlockKey], card: ModelCard, stored_tokens: int
     ) -> CacheLag:
         if not (wants := [want for want in pull.wants if want.key in keys]):
             return CacheLag()
-        scope = CacheScope.of_seat(ask.placement, ask.seat_index)
-        if ask.conversation and not await self._node.in_thread(partial(self._continues, wants, scope, stored_tokens)):
+        scope = CacheScope.of_seat(request.placement, request.seat_index)
+        if request.conversation and not await self._node.in_thread(
+            partial(self._continues, wants, scope, stored_tokens)
+        ):
             return CacheLag()
         missing: list[Want] = await self._node.in_thread(lambda: list(dropwhile(pull.is_stored, wants)))
         topology, sizes = self._node.mesh.topology(), Counter[NodeId]()
         for want in missing:
             sizes[want.node_id] += want.size_bytes
-        if not missing or not topology.by_id.keys() >= {*sizes, *ask.placement.node_ids}:
+        if not missing or not topology.by_id.keys() >= {*sizes, *request.placement.node_ids}:
             return CacheLag()
         seconds = sum(transfer_seconds(topology, source, self._node.node_id, size) for source, size in sizes.items())
         largest = max(missing, key=lambda want: want.size_bytes)
         block_seconds = transfer_seconds(topology, largest.node_id, self._node.node_id, largest.size_bytes)
         tokens = pull.behind_tokens(missing)
         end = max(want.key.name.end for want in missing)
-        if ask.conversation:
+        if request.conversation:
             tokens = min(end, max(tokens, end - min(want.key.name.start for want in missing)))
-        prefill = prefill_seconds(ask.placement, topology, card, max(0, end - tokens), max(end, tokens))
-        instead, is_opening = None if ask.awaited == "all" else prefill, any(map(self._exchange.is_opening, sizes))
+        prefill = prefill_seconds(request.placement, topology, card, max(0, end - tokens), max(end, tokens))
+        instead, is_opening = None if request.awaited == "all" else prefill, any(map(self._exchange.is_opening, sizes))
         return CacheLag(sizes.total(), seconds, block_seconds, instead, is_opening=is_opening)
 
     def _continues(self, wants: Sequence[Want], scope: CacheScope, stored_tokens: int) -> bool:

@@ -86,8 +86,8 @@ class Scaling:
         model_id, engine = self._placement.model_id, self._placement.forced_engine
         try:
             while trio.current_time() < self._high_at + WORK_SECONDS and (nodes := self._free_nodes()):
-                ask = Place(model_id, EMBEDDER_WORKLOAD, Constraints(nodes=nodes, engine=engine))
-                node = (await self._planner.place(ask)).placement.seats[0].node_id
+                request = Place(model_id, EMBEDDER_WORKLOAD, Constraints(nodes=nodes, engine=engine))
+                node = (await self._planner.place(request)).placement.seats[0].node_id
                 self._served_at[node] = trio.current_time()
                 log.info("%s has much work: loading it on %s too", model_id, self._this_node.called(node))
         except MeshinferError as error:

@@ -82,8 +82,8 @@ class SpareLayers:
         if card.digest != placement.model_digest:
             return ()
         absent = [each.card for each in self._absences().absent.values() if each.since > since]
-        terms = card, node.mesh.topology().nodes, absent, node.settings.prefill_chunk_tokens
-        return await node.in_thread(partial(spare_layers, placement, node.node_id, *terms))
+        live, chunk_tokens = node.mesh.topology().nodes, node.settings.prefill_chunk_tokens
+        return await node.in_thread(partial(spare_layers, placement, node.node_id, card, live, absent, chunk_tokens))
 
     def _settled(self, digest: str) -> Placement | None:
         """The model's only placement, if it serves, and none of the model's files is on its way."""

@@ -68,22 +68,22 @@ class AutoDrafts:
             self._were_off = msgspec.json.decode(self._path.read_bytes(), type=dict[ModelId, set[NodeId]])
 
     async def to_lease(
-        self, instance_id: InstanceId, plans: Sequence[Plan], ask: Place | None, *, has_cut: bool
+        self, instance_id: InstanceId, plans: Sequence[Plan], request: Place | None, *, has_cut: bool
     ) -> list[Plan]:
         """`plans` without draft models, after the first one with its own. So a refused lease costs only that.
 
-        Without an `ask`, no runner loads a draft model, unless the setting was switched on.
+        Without an `request`, no runner loads a draft model, unless the setting was switched on.
         """
         plain, topology = list(map(_plain, plans)), with_memory_of(self._node.mesh.topology(), instance_id)
         card: ModelCard | None = None
         if takes_auto_draft(plain[0].placement, topology):
             with suppress(MeshinferError), trio.move_on_after(CARDS_SECONDS):
                 card = (await self._node.model_cards.get(plain[0].placement.model_id)).card
-        first = await self.added_to(plain[:1], card, topology, ask, has_cut=has_cut) if card else []
+        first = await self.added_to(plain[:1], card, topology, request, has_cut=has_cut) if card else []
         return [*(each for each in first if each.placement.auto_draft), *plain]
 
     async def added_to(
-        self, plans: Sequence[Plan], card: ModelCard, topology: Topology, ask: Place | None, *, has_cut: bool
+        self, plans: Sequence[Plan], card: ModelCard, topology: Topology, request: Place | None, *, has_cut: bool
     ) -> list[Plan]:
         """`plans`, each with a draft model if it gets one. `has_cut`: the model has been placed before."""
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
@@ -91,29 +91,31 @@ class AutoDrafts:
         first = plans[0].placement
         # If such a node was lost instead, this is a failover, which must keep the other runners.
         if is_switched_on := any(node in first.node_ids for node in self._were_off.get(card.model_id, ())):
-            ask = ask or Place(
+            request = request or Place(
                 card.model_id, Workload(first.context_tokens, first.concurrency), Constraints.like(first)
             )
             topology, has_cut = as_if_everywhere(topology, card), first.is_fixed  # a shifted cut may fetch layers
-        drafts = await self._stored.of(card) if ask and self._stored else []
-        query = self._query(topology, card, ask)
-        may_shift = ask is not None and not (has_cut or ask.placement or ask.constraints.layers)
+        drafts = await self._stored.of(card) if request and self._stored else []
+        query = self._query(topology, card, request)
+        may_shift = request is not None and not (has_cut or request.placement or request.constraints.layers)
         with_best = partial(_with_best, may_shift=may_shift, may_reload=is_switched_on)
         return await self._node.in_thread(
-            lambda: [with_best(query, _plain(each), drafts, self._least_pool(each.placement, ask)) for each in plans]
+            lambda: [
+                with_best(query, _plain(each), drafts, self._least_pool(each.placement, request)) for each in plans
+            ]
         )
 
-    def _query(self, topology: Topology, card: ModelCard, ask: Place | None) -> PlanQuery:
-        wishes = (ask.workload, ask.constraints) if ask else (Workload(), Constraints())
+    def _query(self, topology: Topology, card: ModelCard, request: Place | None) -> PlanQuery:
+        wishes = (request.workload, request.constraints) if request else (Workload(), Constraints())
         return PlanQuery(topology, card, *wishes, True, self._node.settings.prefill_chunk_tokens).within_memory_limits()
 
-    def _least_pool(self, placement: Placement, ask: Place | None) -> int:
+    def _least_pool(self, placement: Placement, request: Place | None) -> int:
         """The part of the pool that is needed, or that a user has chosen."""
-        if ask is None or not ask.least_pool_tokens or (ask.placement and not ask.replaces):
+        if request is None or not request.least_pool_tokens or (request.placement and not request.replaces):
             return placement.pool_tokens
         usual = self._node.settings.context_tokens
-        chosen = ask.workload.pool_tokens if ask.workload.context_tokens > usual else usual
-        return max(ask.least_pool_tokens if ask.replaces else chosen, placement.needed_tokens + HEADROOM_TOKENS)
+        chosen = request.workload.pool_tokens if request.workload.context_tokens > usual else usual
+        return max(request.least_pool_tokens if request.replaces else chosen, placement.needed_tokens + HEADROOM_TOKENS)
 
     async def run(self) -> None:
         """Compare vocabularies and copy draft models ahead of the next load, until cancelled."""

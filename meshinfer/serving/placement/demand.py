@@ -211,8 +211,8 @@ class Demand:
             ):  # waiting for a slot takes less time than an answer of a slow node
                 used |= slow_nodes(self._this_node.mesh.topology(), card, placement).keys()
             constraints = replace(Constraints.like(placement), exclude=tuple(sorted(used))[:256])
-            ask = Place(placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1)
-            added = await self._planner.see(await self._planner.place(ask))
+            request = Place(placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1)
+            added = await self._planner.see(await self._planner.place(request))
         except MeshinferError as error:
             log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)
             return

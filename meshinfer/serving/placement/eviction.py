@@ -132,10 +132,10 @@ class Eviction:
                 return True
         return False
 
-    async def _lacks_memory(self, ask: Place) -> bool:
-        """Whether `ask` does not fit even after all evictions, in a mesh where `last_resorts` can help."""
+    async def _lacks_memory(self, request: Place) -> bool:
+        """Whether `request` does not fit even after all evictions, in a mesh where `last_resorts` can help."""
         can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
-        return can_help and not await self._planner.fits(ask, self._evictable(ask.model_id))
+        return can_help and not await self._planner.fits(request, self._evictable(request.model_id))
 
     async def _place_first(self, ladder: Ladder, evicts: bool) -> Placed:
         if not evicts:
@@ -194,9 +194,9 @@ class Eviction:
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
         """Evict the extra instances whose memory the best placement needs."""
         extras = [each for each in self._others(asks[0].model_id) if self._planner.is_extra(each)]
-        for ask in asks if extras and asks[0].placement is None else ():
+        for request in asks if extras and asks[0].placement is None else ():
             preview = await self._planner.preview(
-                ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=extras
+                request.model_id, request.workload, request.constraints, replaces=request.replaces, evicted=extras
             )
             if preview.plans:
                 best = preview.plans[0].placement  # nothing is evicted for its automatic draft model
@@ -208,13 +208,13 @@ class Eviction:
                     if seat.node_id in cards and need > cards[seat.node_id].free_bytes(pool)
                 }
                 with suppress(MemoryInUse):  # it is the last one by now
-                    await self._evict([each for each in extras if short & {*each.placement.node_ids}], ask.model_id)
+                    await self._evict([each for each in extras if short & {*each.placement.node_ids}], request.model_id)
                 return
 
     async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
-        for ask in asks[:-1]:
+        for request in asks[:-1]:
             with suppress(NoRoom):
-                return await self._place(ask)
+                return await self._place(request)
         return await self._place(asks[-1])
 
     def _evictable(self, model_id: ModelId) -> list[Instance]:
@@ -251,24 +251,24 @@ class Eviction:
         idle = [each for each in in_order if times[each.instance_id].is_idle]
         for *larger, enough in ladder.evicting_steps:
             if (found := await self._fewest(enough, idle)) is not None:
-                for ask in larger:
-                    if await self._planner.fits(ask, found):
-                        return ask, found
+                for request in larger:
+                    if await self._planner.fits(request, found):
+                        return request, found
                 return enough, found
         if found := await self._fewest(smallest, in_order):
             raise MemoryInUse(model_id, found, [each for each in found if each not in idle])
         return None
 
-    async def preview(self, ask: Place) -> Preview:
-        """The plans for `ask` in free memory; if there are none, those after the evictions that a load would make."""
+    async def preview(self, request: Place) -> Preview:
+        """The plans for `request` in free memory; if there are none, those after the evictions that a load would make."""
         plans_without = partial(
-            self._planner.preview, ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces
+            self._planner.preview, request.model_id, request.workload, request.constraints, replaces=request.replaces
         )
-        preview, victims = await plans_without(), self._evictable(ask.model_id)
+        preview, victims = await plans_without(), self._evictable(request.model_id)
         if preview.plans or not victims:
             return preview
         try:
-            if found := await self._victims(Ladder([ask])):
+            if found := await self._victims(Ladder([request])):
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)
@@ -278,13 +278,13 @@ class Eviction:
         models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
         return replace(preview, evicts=models) if preview.plans else preview
 
-    async def _shortage(self, ask: Place) -> NoRoom | None:
-        """The error that reports how much memory `ask` lacks even after all evictions; None if memory is not the reason."""
-        if ask.placement is not None:
+    async def _shortage(self, request: Place) -> NoRoom | None:
+        """The error that reports how much memory `request` lacks even after all evictions; None if memory is not the reason."""
+        if request.placement is not None:
             return None
-        evicted = self._evictable(ask.model_id)
+        evicted = self._evictable(request.model_id)
         preview = await self._planner.preview(
-            ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=evicted
+            request.model_id, request.workload, request.constraints, replaces=request.replaces, evicted=evicted
         )
         if preview.plans or not preview.refusals or preview.refusals[0].constraint != "memory":
             return None
@@ -323,14 +323,14 @@ class Eviction:
             and any(report and (report.promised_bytes or report.pool_bytes) for report in each.reports)
         ]
 
-    async def _fewest(self, ask: Place, in_order: Sequence[Instance]) -> list[Instance] | None:
-        """The earliest of `in_order` without which `ask` fits; None if all of them are not enough."""
+    async def _fewest(self, request: Place, in_order: Sequence[Instance]) -> list[Instance] | None:
+        """The earliest of `in_order` without which `request` fits; None if all of them are not enough."""
         chosen = list(in_order)
-        if not await self._planner.fits(ask, chosen):
+        if not await self._planner.fits(request, chosen):
             return None
         for spared in reversed(in_order):
             rest = [each for each in chosen if each is not spared]
-            if await self._planner.fits(ask, rest):
+            if await self._planner.fits(request, rest):
                 chosen = rest
         return chosen
 
@@ -388,9 +388,11 @@ class Eviction:
         """Reduce an idle instance's pool to one usual context, on the same seats. Its next long conversation grows it again."""
         small = replace(self._smallest(instance.placement), channel=DIRECT)
         workload = Workload(small.context_tokens, small.concurrency, draft=small.draft)
-        ask = Place(small.model_id, workload, Constraints.like(small), small, replaces=True, is_fixed=small.is_fixed)
+        request = Place(
+            small.model_id, workload, Constraints.like(small), small, replaces=True, is_fixed=small.is_fixed
+        )
         with suppress(NoRoom, Refused):
-            await self.wait_for_resize(await self._place(ask))
+            await self.wait_for_resize(await self._place(request))
 
     def _smallest(self, placement: Placement) -> Placement:
         workload = Workload(placement.context_tokens, placement.concurrency)

@@ -49,7 +49,7 @@ class InstanceChoice:
 
     @contextmanager
     def used(self, instance: Instance, tokens: int = 0) -> Generator[None]:
-        """A request of this node uses the instance, and `tokens` of its pool, while this context is open."""
+        """Count a request of this node, with `tokens` of the instance's KV pool, while this context is open."""
         self._requests[instance.instance_id] += 1
         self._tokens[instance.instance_id] += tokens
         try:
@@ -59,7 +59,7 @@ class InstanceChoice:
             self._tokens[instance.instance_id] -= tokens
 
     def pool_wanted(self, instance: Instance, tokens: int) -> int:
-        """The pool with which a session of `tokens` runs beside this node's others, if there is a slot for it."""
+        """The KV pool size that a session of `tokens` needs, with this node's other sessions if a slot is free."""
         has_slot = self._requests[instance.instance_id] < instance.placement.concurrency
         return tokens + self._tokens[instance.instance_id] if has_slot else tokens
 
@@ -112,7 +112,7 @@ class InstanceChoice:
         def state_of(instance: Instance) -> str:
             if instance.placement not in usable:
                 return "broken"
-            # Its pool grows, which takes a moment. Its requests must not all move to another instance.
+            # An instance that only resizes its KV pool counts as ready for its own requests, or all would move away.
             is_resizing = instance.epoch > 1 and all(each and each.progress == 1 for each in instance.reports)
             has_run_here = begun and begun.instance and begun.instance.instance_id == instance.instance_id
             return "ready" if is_resizing and has_run_here else instance.state

@@ -89,7 +89,7 @@ class Leasing:
         is_repair: bool,
         still_serving: Instance | None = None,
         ahead_seconds: float = LOAD_AHEAD_SECONDS,
-        ask: Place | None = None,
+        request: Place | None = None,
         drafts: bool = True,
         has_cut: bool = True,
     ) -> Placed:
@@ -112,8 +112,8 @@ class Leasing:
             is_repair: if a repair fails, the layers that it has loaded or taken over are kept for the next one.
             still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
             ahead_seconds: time limit for that.
-            ask: given if seats may load an automatic draft model.
-            drafts: whether they may have one at all.
+            request: given if seats may load an automatic draft model.
+            drafts: whether draft models are allowed at all.
             has_cut: whether the model has a cut from an earlier placement, which a draft model must not move.
 
         Raises:
@@ -131,7 +131,7 @@ class Leasing:
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
                 raise refusal_error(refusals[0] if refusals else None, names[:500], error)
             if drafts:
-                plans = await self._drafts.to_lease(instance_id, plans, ask, has_cut=has_cut)
+                plans = await self._drafts.to_lease(instance_id, plans, request, has_cut=has_cut)
             for candidate in plans:
                 tried = Tried("", epoch)
                 if still_serving:
@@ -149,7 +149,7 @@ class Leasing:
                 silent |= tried.silent
                 epoch = tried.epoch + 1
                 if tried.deletion is not None:
-                    # There was no instance when the request came, so the deletion is older (this node may have restarted).
+                    # The deletion predates this request, which found no instance. A restart may have made this node forget it.
                     begun_epoch = epoch = self._seats.next_epoch(instance_id)
                 if tried.silent or tried.is_stale:
                     break

@@ -58,7 +58,7 @@ class NextPlacements:
 
     async def best_first(
         self,
-        ask: Place,
+        request: Place,
         card: ModelCard,
         instance_id: InstanceId,
         old: Instance | None,
@@ -84,7 +84,7 @@ class NextPlacements:
             self.remember_failures(old)
         troubled = self._failures.troubled(instance_id, now)
         # A request that names the placement itself ignores the back-off.
-        backoffs = self._failures.rests(instance_id, now) if ask.placement is None else ()
+        backoffs = self._failures.rests(instance_id, now) if request.placement is None else ()
         given_up = () if is_requested else self._failures.given_up(instance_id)
         if len(given_up) > 1:  # the model is at fault, and further nodes would fetch it in vain
             raise _not_repeated(given_up[0])
@@ -96,32 +96,32 @@ class NextPlacements:
         not_backed_off = topology.without({backoff.node_id for backoff in backoffs})
         # A lease on a node that this node cannot reach takes the whole deadline of a call, and then a new plan.
         mesh = self._this_node.mesh
-        doubtful = mesh.doubtful().union(mesh.out_of_reach(), troubled, ask.out_of_reach)
+        doubtful = mesh.doubtful().union(mesh.out_of_reach(), troubled, request.out_of_reach)
         sure = topology.without(doubtful)
         refusals: list[Refusal] = []
         # If the old instance works for all other origins, only one that also works for this origin may replace it.
         old_is_usable = old is not None and self._this_node.is_usable(old)
         for among in (sure,) if old_is_usable else (sure, not_backed_off) if doubtful else (topology,):
-            plans, refusals = await self._candidates(ask, card, among, old, previous, leaves_room=leaves_room)
-            if ask.placement is None:
+            plans, refusals = await self._candidates(request, card, among, old, previous, leaves_room=leaves_room)
+            if request.placement is None:
                 if old is not None and not old.placement.stands_in_for:  # `disk_failover` places those again
                     plans = [*await self._repairs(card, instance_id, old.placement, old.reports, among), *plans]
                 for ahead in (
                     (*_backed_up(instance_id, among), *loaded_ahead(instance_id, among)) if old is None else ()
                 ):
-                    if satisfies(ahead, ask):
+                    if satisfies(ahead, request):
                         no_reports = (None,) * len(ahead.seats)
                         plans = [*await self._repairs(card, instance_id, ahead, no_reports, among), *plans]
                 broken = among.blocked | (broken_hops(old.placement, among) if old is not None else frozenset())
                 plans.sort(key=lambda candidate: uses_any(candidate.placement, broken))
             if plans:
-                needed = max(previous.needed_tokens if previous else 0, ask.workload.first_prompt_tokens)
+                needed = max(previous.needed_tokens if previous else 0, request.workload.first_prompt_tokens)
                 return [
                     replace(each, placement=replace(each.placement, needed_tokens=needed)) for each in plans
                 ], refusals
         if given_up:
             raise _not_repeated(given_up[0])
-        if backoffs and not old_is_usable and (await self._candidates(ask, card, topology, old, previous))[0]:
+        if backoffs and not old_is_usable and (await self._candidates(request, card, topology, old, previous))[0]:
             raise self._backed_off(backoffs)
         return [], refusals
 
@@ -178,7 +178,7 @@ class NextPlacements:
 
     async def _candidates(
         self,
-        ask: Place,
+        request: Place,
         card: ModelCard,
         topology: Topology,
         old: Instance | None,
@@ -186,17 +186,21 @@ class NextPlacements:
         *,
         leaves_room: bool = False,
     ) -> tuple[list[Plan], list[Refusal]]:
-        if ask.placement is not None:
+        if request.placement is not None:
             chunk = self._this_node.settings.prefill_chunk_tokens
             check = partial(validate_placement, may_fetch=True, prefill_chunk_tokens=chunk)
-            workload = ask.workload if ask.workload.images else None
-            verdict = await self._this_node.in_thread(partial(check, ask.placement, topology, card, workload=workload))
+            workload = request.workload if request.workload.images else None
+            verdict = await self._this_node.in_thread(
+                partial(check, request.placement, topology, card, workload=workload)
+            )
             return ([verdict], []) if isinstance(verdict, Plan) else ([], [verdict])
         # The planner leaves the old placement only for a clear gain: its nodes have the files, and perhaps the layers.
-        running = old if old is not None and satisfies(old.placement, ask) and not old.placement.stands_in_for else None
-        is_requested = ask.least_pool_tokens > 0 and not ask.replaces and old is None
-        settling = Settling(previous, leaves_room, ask.keeps_order, restores_pool=is_requested)
-        preview = await self.preview(topology, card, ask.workload, ask.constraints, running, settling=settling)
+        running = (
+            old if old is not None and satisfies(old.placement, request) and not old.placement.stands_in_for else None
+        )
+        is_requested = request.least_pool_tokens > 0 and not request.replaces and old is None
+        settling = Settling(previous, leaves_room, request.keeps_order, restores_pool=is_requested)
+        preview = await self.preview(topology, card, request.workload, request.constraints, running, settling=settling)
         return list(preview.plans), list(preview.refusals)
 
     async def preview(
@@ -287,50 +291,50 @@ def _backed_up(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:
     return (each for _, each in sorted(found.items()) if each.is_whole and among.by_id.keys().isdisjoint(each.node_ids))
 
 
-def satisfies(placement: Placement, ask: Place) -> bool:
-    """Whether `placement` satisfies `ask`: it is the one that `ask` names, or meets its constraints and workload."""
+def satisfies(placement: Placement, request: Place) -> bool:
+    """Whether `placement` satisfies `request`: it is the one that `request` names, or meets its constraints and workload."""
     if placement.embedder:  # it reserves no KV cache
-        ask = replace(
-            ask,
+        request = replace(
+            request,
             workload=Workload(placement.context_tokens, placement.concurrency),
-            constraints=replace(ask.constraints, kv_cache="", disk_experts=""),
+            constraints=replace(request.constraints, kv_cache="", disk_experts=""),
         )
     # A request that only wants some instance replaces it later, if it lacks the encoder (`pool_growth`).
-    if ask.workload.images and not placement.vision and (ask.replaces or not ask.least_pool_tokens):
+    if request.workload.images and not placement.vision and (request.replaces or not request.least_pool_tokens):
         return False
-    if ask.least_pool_tokens:
-        return placement.pool_tokens >= ask.least_pool_tokens
-    if ask.replaces and ask.is_fixed and not placement.is_fixed:
+    if request.least_pool_tokens:
+        return placement.pool_tokens >= request.least_pool_tokens
+    if request.replaces and request.is_fixed and not placement.is_fixed:
         return False
-    if ask.placement is not None:
-        return placement == ask.placement
+    if request.placement is not None:
+        return placement == request.placement
     # A user who changes a placement may want to free memory, or to separate ranks that a repair has put on one node.
-    reserved, wanted = ((each.context_tokens, each.concurrency) for each in (placement, ask.workload))
-    if ask.replaces and (
+    reserved, wanted = ((each.context_tokens, each.concurrency) for each in (placement, request.workload))
+    if request.replaces and (
         reserved != wanted or len({(s.node_id, s.start) for s in placement.seats}) < len(placement.seats)
     ):
         return False
-    if ask.constraints.kv_cache not in {"", "auto", placement.kv_cache}:
+    if request.constraints.kv_cache not in {"", "auto", placement.kv_cache}:
         return False
-    if ask.constraints.engine and placement.engines != (ask.constraints.engine,):
+    if request.constraints.engine and placement.engines != (request.constraints.engine,):
         return False
     # Later epochs follow what the placement says about a user's choices.
-    if ask.replaces and (
-        ask.constraints.engine not in {"", placement.forced_engine}
-        or (ask.constraints.disk_experts and not placement.allows_disk_experts)
+    if request.replaces and (
+        request.constraints.engine not in {"", placement.forced_engine}
+        or (request.constraints.disk_experts and not placement.allows_disk_experts)
     ):
         return False
     nodes = set(placement.node_ids)
-    allowed = nodes.isdisjoint(ask.constraints.exclude) and nodes <= set(ask.constraints.nodes or nodes)
+    allowed = nodes.isdisjoint(request.constraints.exclude) and nodes <= set(request.constraints.nodes or nodes)
     held = {node: sum(seat.layers for seat in placement.seats if seat.node_id == node) for node in nodes}
-    has_layers = all(held.get(node) == count for node, count in ask.constraints.layers)
-    has_context = placement.context_tokens >= ask.workload.context_tokens
-    has_strategy = ask.constraints.strategy in {"", placement.strategy}
-    has_channel = ask.constraints.channel in {"", placement.channel}
-    has_draft = ask.workload.draft in {"", placement.draft}
-    reserves_enough = has_context and placement.concurrency >= ask.workload.concurrency
+    has_layers = all(held.get(node) == count for node, count in request.constraints.layers)
+    has_context = placement.context_tokens >= request.workload.context_tokens
+    has_strategy = request.constraints.strategy in {"", placement.strategy}
+    has_channel = request.constraints.channel in {"", placement.channel}
+    has_draft = request.workload.draft in {"", placement.draft}
+    reserves_enough = has_context and placement.concurrency >= request.workload.concurrency
     # A single stage sends no activations.
-    has_encoding = ask.constraints.activations in {"", "auto", placement.activations} or len(placement.stages) == 1
+    has_encoding = request.constraints.activations in {"", "auto", placement.activations} or len(placement.stages) == 1
     return allowed and has_layers and has_strategy and has_channel and has_draft and has_encoding and reserves_enough
 
 

@@ -11,7 +11,7 @@ All origins derive the same order of planners for a model (`planners`), so simul
 If a planner does not answer, the origin asks the next one, and plans itself when its own turn comes.
 
 If the usual KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool that is
-too small for a request grows (`pool_growth`). A disk may stand in for a lost node (`disk_failover`).
+too small for a request grows (`pool_growth`). A lost node can cause a failover to disk (`disk_failover`).
 
 Without a request, broken instances are repaired, and a node that leaves hands its seats over (`repairs`).
 """
@@ -152,11 +152,11 @@ class PlannerClient:
                 # A repair reserves no more concurrent sessions than the broken instance had.
                 workload = replace(workload, concurrency=min(workload.concurrency, broken.placement.concurrency))
                 constraints = Constraints.like(broken.placement)
-            ask = Place(model_id, workload, constraints, None, tuple(sorted(avoid))[:256])
+            request = Place(model_id, workload, constraints, None, tuple(sorted(avoid))[:256])
             async with self._asks[model_id]:  # another request may have it placed while this one waits here
                 instance = usable()
                 if instance is None:
-                    place = partial(self._place_or_fail_over, ask, tokens, is_repair=broken is not None)
+                    place = partial(self._place_or_fail_over, request, tokens, is_repair=broken is not None)
                     try:
                         placed = await self.placing.own_result(model_id, place)
                     except Refused as error:  # deleted while it was being placed, but this request still needs it
@@ -165,7 +165,7 @@ class PlannerClient:
         while instance.state in {"placing", "loading"}:
             phase = "placing" if instance.state == "placing" else "loading"
             waiting(Waiting(phase, instance.progress, seconds_left=instance.seconds_left))
-            with trio.move_on_after(STRANGER_SECONDS):  # then unseen nodes count as lost, and no change reports that
+            with trio.move_on_after(STRANGER_SECONDS):  # no event marks when an unseen node counts as lost
                 await watch.changed()
             self._check_not_deleted(instance)
             current = usable()
@@ -177,19 +177,21 @@ class PlannerClient:
             raise NotReady(_failure_of(instance, self._this_node.called), instance.epoch)
         return instance
 
-    async def _place_or_fail_over(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
-        """`_place_for_request`, unless absent nodes are awaited, or a disk has to stand in for them."""
-        model_id = ask.model_id
-        from_disk = await self.disk_failovers.ask(model_id, tokens, ask.out_of_reach, images=ask.workload.images)
+    async def _place_or_fail_over(self, request: Place, tokens: int, *, is_repair: bool) -> Placed:
+        """Place the model, unless it waits for absent nodes or fails over to disk."""
+        model_id = request.model_id
+        from_disk = await self.disk_failovers.ask(
+            model_id, tokens, request.out_of_reach, images=request.workload.images
+        )
         if from_disk is None:
             await self.node_waits.check_repair_is_due(model_id, tokens)
         async with self.node_waits.explaining(model_id, tokens, unless=(MemoryInUse,)):
             if from_disk:
                 return await self.eviction.place_first([replace(from_disk, least_pool_tokens=1)], True)
-            return await self._place_for_request(ask, tokens, is_repair=is_repair)
+            return await self._place_for_request(request, tokens, is_repair=is_repair)
 
     async def naming_length(self, error: NodeAway, model_id: ModelId, tokens: int) -> NodeAway:
-        """`error`, or one that names both lengths if a conversation shorter than `tokens` would need no absent node."""
+        """`error`, with the needed and the available context if a shorter conversation fits the live nodes."""
         if error.next_step != "wait":
             return error
         try:
@@ -202,51 +204,51 @@ class PlannerClient:
         now = trio.current_time()
         return NodeAway(model_id, error.absent, now, defers_repair=is_listed, lengths=(tokens, context_tokens))
 
-    async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
+    async def _place_for_request(self, request: Place, tokens: int, *, is_repair: bool) -> Placed:
         """Place a model with the options of its last load, or else with any pool that holds `tokens`.
 
         An instance that another origin has placed meanwhile also satisfies the request, because its pool can grow.
         """
-        ask = replace(ask, least_pool_tokens=1)
-        if not is_repair and (chosen := self._last_load(ask.model_id)):
+        request = replace(request, least_pool_tokens=1)
+        if not is_repair and (chosen := self._last_load(request.model_id)):
             try:
-                workload = replace(chosen.workload, images=chosen.workload.images or ask.workload.images)
-                chosen = replace(chosen, workload=workload, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
+                workload = replace(chosen.workload, images=chosen.workload.images or request.workload.images)
+                chosen = replace(chosen, workload=workload, out_of_reach=request.out_of_reach, least_pool_tokens=1)
                 return await self.eviction.place_first([chosen], True)
             except (NoRoom, BadInput, UnknownModel) as error:
-                log.info("%s is placed without the options of its last load: %s", ask.model_id, error)
-        limit = ask.workload.context_tokens
+                log.info("%s is placed without the options of its last load: %s", request.model_id, error)
+        limit = request.workload.context_tokens
         if tokens > limit:
-            limit = context_limit((await self._this_node.model_cards.get(ask.model_id)).card)
-        asks = [replace(ask, workload=each) for each in pool_sizes(ask.workload, min(tokens, limit), limit)]
-        return await self.eviction.place_first(asks, True, sparing_count(asks, ask.workload.context_tokens))
+            limit = context_limit((await self._this_node.model_cards.get(request.model_id)).card)
+        asks = [replace(request, workload=each) for each in pool_sizes(request.workload, min(tokens, limit), limit)]
+        return await self.eviction.place_first(asks, True, sparing_count(asks, request.workload.context_tokens))
 
-    async def load(self, ask: Place) -> Instance:
+    async def load(self, request: Place) -> Instance:
         """Place a model for a user. Idle models are evicted, and busy ones get `LOAD_WAIT_SECONDS` to become idle."""
         give_up_at = trio.current_time() + LOAD_WAIT_SECONDS
         with self.eviction.claim() as wait_for:
             while True:
                 try:
-                    async with self.node_waits.explaining(ask.model_id, unless=(MemoryInUse, PeerLost)):
-                        return await self.see(await self.eviction.place_first([ask], True))
+                    async with self.node_waits.explaining(request.model_id, unless=(MemoryInUse, PeerLost)):
+                        return await self.see(await self.eviction.place_first([request], True))
                 except MemoryInUse as error:
                     if trio.current_time() >= give_up_at:
                         raise
                     wait_for(error.models)
                 except NodeAway:
-                    if from_disk := await self._load_from_disk(ask):
+                    if from_disk := await self._load_from_disk(request):
                         return from_disk
                     raise
                 await trio.sleep(NEWS_SECONDS)
 
-    async def _load_from_disk(self, ask: Place) -> Instance | None:
-        """Let a disk stand in for absent nodes, as for a request, unless the user has chosen how to place the model."""
-        if ask.placement or ask.replaces or ask.is_fixed:
+    async def _load_from_disk(self, request: Place) -> Instance | None:
+        """Fail over to disk for a load, as for a request, unless the user has chosen the placement."""
+        if request.placement or request.replaces or request.is_fixed:
             return None
         found = await self.disk_failovers.ask(
-            ask.model_id, ask.workload.context_tokens, ask.out_of_reach, images=ask.workload.images
+            request.model_id, request.workload.context_tokens, request.out_of_reach, images=request.workload.images
         )
-        if not (found and found.placement and satisfies(found.placement, replace(ask, workload=found.workload))):
+        if not (found and found.placement and satisfies(found.placement, replace(request, workload=found.workload))):
             return None
         return await self.see(await self.eviction.place_first([replace(found, least_pool_tokens=1)], True))
 
@@ -271,10 +273,10 @@ class PlannerClient:
 
     def _last_load(self, model_id: ModelId) -> Place | None:
         """The options of the model's last load. If they leave the KV format open, this node's setting applies."""
-        ask = self.loads.options_for(model_id)
-        if ask is None or ask.placement is not None or ask.constraints.kv_cache not in {"", "auto"}:
-            return ask
-        return replace(ask, constraints=ask.constraints.with_kv_choice(self._this_node.settings.kv_cache))
+        request = self.loads.options_for(model_id)
+        if request is None or request.placement is not None or request.constraints.kv_cache not in {"", "auto"}:
+            return request
+        return replace(request, constraints=request.constraints.with_kv_choice(self._this_node.settings.kv_cache))
 
     def _check_not_deleted(self, instance: Instance | Placed) -> None:
         """Raises Refused if a user has deleted `instance`: a request that it was to serve must not have it placed again.
@@ -287,12 +289,17 @@ class PlannerClient:
         if self._local_planner.is_unloaded(instance) and not has_other:
             raise Refused(f"{instance.placement.model_id} was unloaded", do="send the request again to reload it")
 
-    async def place(self, ask: Place) -> Placed:
+    async def place(self, request: Place) -> Placed:
         """Have the elected planner place an instance. If it does not answer, ask the next one."""
-        among, draft = within_reach(self._this_node) & self._this_node.staying(), (ask.placement or ask.workload).draft
-        names_engine = LLAMA_ENGINE in (ask.placement.engines if ask.placement else (ask.constraints.engine,))
-        order = await planners(self._this_node, ask.model_id, among, draft, names_engine=names_engine)
-        asked = encode(replace(ask, deleted_epoch=self._local_planner.deleted_epoch(ask.model_id)))
+        among, draft = (
+            within_reach(self._this_node) & self._this_node.staying(),
+            (request.placement or request.workload).draft,
+        )
+        names_engine = LLAMA_ENGINE in (
+            request.placement.engines if request.placement else (request.constraints.engine,)
+        )
+        order = await planners(self._this_node, request.model_id, among, draft, names_engine=names_engine)
+        asked = encode(replace(request, deleted_epoch=self._local_planner.deleted_epoch(request.model_id)))
         for planner in order:
             if planner == self._this_node.node_id:
                 # Plan here. Later nodes in the order send their own requests to this node, so asking one of them could
@@ -303,8 +310,10 @@ class PlannerClient:
                 return decode(Placed, await while_within_reach(self._this_node, planner, call))
             except (PeerLost, DeadlineExceeded) as error:
                 name = self._this_node.called(planner)
-                log.info("%s does not answer and cannot place %s; trying the next node: %s", name, ask.model_id, error)
-        return await self._local_planner.place(ask)
+                log.info(
+                    "%s does not answer and cannot place %s; trying the next node: %s", name, request.model_id, error
+                )
+        return await self._local_planner.place(request)
 
     async def see(self, placed: Placed) -> Instance:
         """Wait until the placed instance is in this node's view.
@@ -361,7 +370,9 @@ def _failure_of(instance: Instance, called: Callable[[NodeId], str]) -> Meshinfe
     """The error for a request that waited for `instance`. `called` gives the name of a node."""
     what = f"{instance.placement.model_id} could not be loaded"
     node = called(instance.failed_node_id) if instance.failed_node_id else ""
-    if instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for:  # its node may still return
+    if (
+        instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for
+    ):  # from disk: the lost node may return
         return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}", node=node)
     why = instance.error or "a node was lost meanwhile"
     facts = ErrorFacts(reason=instance.error_reason, node=node, summary=f"{what} on {node}" if node else what)

@@ -93,9 +93,9 @@ class PlannerService:
         self.node_waits = NodeWaits(this_node)
         self.last_placements = LastPlacements(this_node)
         self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
-        """For repairs that this node has placed without an absent node: their epoch, and the instance before the loss."""
+        """This planner's repairs that replace an absent node: their epoch, and the instance before the loss."""
         self.missed_deletions: dict[InstanceId, tuple[Instance, bool]] = {}
-        """Deleted instances of which a node has not confirmed that, and whether the deletion was automatic."""
+        """Deletions that some node has not confirmed, and whether each was automatic."""
         this_node.transport.serve(PLACE, self._on_place)
 
     async def preview(
@@ -108,7 +108,7 @@ class PlannerService:
         pulls: bool = False,
         evicted: Sequence[Instance] = (),
     ) -> Preview:
-        """All plans and refusals for a model now. If it has such an instance, that one's memory counts as free.
+        """All plans and refusals for a model now. The memory of a matching instance counts as free.
 
         With `replaces`, the plans are those for `Place.replaces`: the memory of all instances that it would replace is free.
         So is that of the `evicted` instances.
@@ -117,8 +117,8 @@ class PlannerService:
         the same holds if only some layers are missing.
         """
         card, on_hub = await self._this_node.card_for_plan(model_id)
-        ask = Place(model_id, workload, constraints, replaces=replaces)
-        running = self._usable_instance(ask)
+        request = Place(model_id, workload, constraints, replaces=replaces)
+        running = self._usable_instance(request)
         card = await self._with_draft(card, workload.draft, running)
         topology = self._this_node.mesh.topology()
         own = (running,) if running else self.replaceable(model_id) if replaces else ()
@@ -127,9 +127,9 @@ class PlannerService:
         is_in_ollama = is_of_ollama(model_id) and not self._this_node.model_cards.holders(model_id)
         comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
         held = as_if_everywhere(topology, card) if comes_from_hub or is_in_ollama else topology
-        settling = Settling(self._previous(ask, own[0] if own else None), leaves_room=True)
+        settling = Settling(self._previous(request, own[0] if own else None), leaves_room=True)
         preview = await self._candidates.preview(held, card, workload, constraints, running, topology, settling)
-        drafting = await self.drafts.added_to(preview.plans, card, held, ask, has_cut=settling.previous is not None)
+        drafting = await self.drafts.added_to(preview.plans, card, held, request, has_cut=settling.previous is not None)
         puller = on_hub.node_id if on_hub else self._this_node.node_id if is_in_ollama else None
 
         def with_fetches() -> tuple[Plan, ...]:
@@ -139,29 +139,29 @@ class PlannerService:
         plans: tuple[Plan, ...] = await self._this_node.in_thread(with_fetches)
         return replace(preview, plans=plans, download=on_hub.model.download if on_hub else None)
 
-    async def place(self, ask: Place) -> Placed:
-        """Return an instance that satisfies `ask`; place one if there is none.
+    async def place(self, request: Place) -> Placed:
+        """Return an instance that satisfies `request`; place one if there is none.
 
         Raises:
             UnknownModel, BadInput, NoRoom: it cannot be placed; the message has the numbers.
             Refused: the instance was deleted while it was being placed.
         """
         await self._await_resumed()
-        await self._await_link_reports(ask.model_id)  # before taking the lock, so that requests wait in parallel
-        async with self._planning.hold(ask.model_id):
-            if (existing := self._usable_instance(ask)) is not None:
+        await self._await_link_reports(request.model_id)  # before taking the lock, so that requests wait in parallel
+        async with self._planning.hold(request.model_id):
+            if (existing := self._usable_instance(request)) is not None:
                 return _placed(existing)
-            if ask.replaces and (running := self.replaceable(ask.model_id)):
-                return await self._replace(ask, running)
-            instance_id, old, epoch = self._unused_instance_id(ask)
+            if request.replaces and (running := self.replaceable(request.model_id)):
+                return await self._replace(request, running)
+            instance_id, old, epoch = self._unused_instance_id(request)
             try:
-                return await self._plan_and_place(ask, instance_id, epoch, old)
+                return await self._plan_and_place(request, instance_id, epoch, old)
             except OldEpochLost:
                 raise
             except NoRoom:
                 current = self._this_node.instance(old.instance_id, old.epoch) if old else None
                 if current and self._this_node.is_usable(current):
-                    return _placed(current)  # it works for other origins, and the link of this one may recover
+                    return _placed(current)  # it serves other origins, and this origin's link may recover
                 raise
 
     async def place_copy(self, source: Instance, plan: Plan) -> Placed:
@@ -184,17 +184,17 @@ class PlannerService:
             instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
             return await self._leasing.place_best(instance_id, epoch, candidates, is_repair=False)
 
-    async def fits(self, ask: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
-        """Whether there would be a placement for `ask` without the `evicted` instances, and the draft models of others."""
-        card = await self.card_for(ask)
-        replaced = self.replaceable(ask.model_id) if ask.replaces else []
-        instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
+    async def fits(self, request: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
+        """Whether there would be a placement for `request` without the `evicted` instances, and the draft models of others."""
+        card = await self.card_for(request)
+        replaced = self.replaceable(request.model_id) if request.replaces else []
+        instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(request)[0]
         freed = [each.instance_id for each in (*replaced, *evicted)]
         silent = self._this_node.mesh.doubtful()
-        previous = replaced[0].placement if replaced and ask.keeps_order else None
+        previous = replaced[0].placement if replaced and request.keeps_order else None
         try:
             plans, _ = await self._candidates.best_first(
-                ask, card, instance_id, old=None, silent=silent, freed=freed, previous=previous, undrafted=undrafted
+                request, card, instance_id, old=None, silent=silent, freed=freed, previous=previous, undrafted=undrafted
             )
         except NoRoom:  # only with nodes in back-off
             return False
@@ -261,8 +261,8 @@ class PlannerService:
                 await self.delete(old, is_automatic=True)  # its other seats would wait for a repair
             elif not is_needless:
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
-                ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
-                await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old, is_requested=False)
+                request = Place(old.placement.model_id, workload, Constraints.like(old.placement))
+                await self._plan_and_place(request, old.instance_id, old.epoch + 1, old, is_requested=False)
 
     async def go_back(self, repair: Instance, before: Placement) -> None:
         """Abandon a repair for the placement that it replaced. Raises as `repair` does."""
@@ -310,7 +310,8 @@ class PlannerService:
     async def move(self, instance: Instance, plans: Sequence[Plan], transfer_seconds: float = 0.0) -> Placed:
         """Place the next epoch of a working instance as the first of `plans` that its nodes accept.
 
-        The old epoch serves meanwhile, for up to twice the predicted `transfer_seconds` of files and caches longer than usual.
+        The old epoch serves meanwhile. Its time limit grows by twice `transfer_seconds`, the predicted time to move files
+        and KV caches.
 
         Raises:
             NoRoom: none is accepted, or the instance has changed meanwhile. Refused: it was deleted or broke.
@@ -322,7 +323,7 @@ class PlannerService:
             return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
 
         epoch, seconds = instance.epoch + 1, LOAD_AHEAD_SECONDS + 2 * transfer_seconds
-        ask = Place(instance.placement.model_id, Workload(), Constraints())
+        request = Place(instance.placement.model_id, Workload(), Constraints())
         return await self._leasing.place_best(
             instance.instance_id,
             epoch,
@@ -330,7 +331,7 @@ class PlannerService:
             is_repair=True,
             still_serving=instance,
             ahead_seconds=seconds,
-            ask=ask,
+            request=request,
         )
 
     async def drop_draft(self, instance: Instance) -> None:
@@ -392,8 +393,8 @@ class PlannerService:
         if any(uses_any(each.placement, blocked) for each in broken):
             await trio.sleep(NEWS_SECONDS)
 
-    async def _replace(self, ask: Place, running: Sequence[Instance]) -> Placed:
-        """Place the next epoch of the first of `running` as `ask` says, and delete the others.
+    async def _replace(self, request: Place, running: Sequence[Instance]) -> Placed:
+        """Place the next epoch of the first of `running` as `request` says, and delete the others.
 
         The others are deleted when there is a plan. The first one stays loaded until all nodes have promised the memory, and its
         responses go on in the new epoch.
@@ -402,14 +403,15 @@ class PlannerService:
             NoRoom, BadInput: it cannot be placed, even without `running`. Running instances are unaffected.
         """
         first, *others = running
-        if ask.placement and ask.placement.seats == first.placement.seats and not ask.is_fixed:  # only its pool changes
+        is_resize = request.placement and request.placement.seats == first.placement.seats and not request.is_fixed
+        if is_resize:  # extra instances stay
             others = [each for each in others if not self.is_extra(each)]
-        card = await self.card_for(ask)
+        card = await self.card_for(request)
         freed = tuple(each.instance_id for each in (first, *others))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             return await self._candidates.best_first(
-                ask, card, first.instance_id, None, silent, freed, self._previous(ask, first), leaves_room=True
+                request, card, first.instance_id, None, silent, freed, self._previous(request, first), leaves_room=True
             )
 
         if others and (await candidates(frozenset()))[0]:
@@ -417,67 +419,71 @@ class PlannerService:
                 await self.delete(instance, is_automatic=True)
         epoch = first.epoch + 1
         return await self._leasing.place_best(
-            first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True, ask=ask
+            first.instance_id, epoch, _fixed_if(request.is_fixed, candidates), is_repair=True, request=request
         )
 
     async def _plan_and_place(
-        self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None, *, is_requested: bool = True
+        self, request: Place, instance_id: InstanceId, epoch: int, old: Instance | None, *, is_requested: bool = True
     ) -> Placed:
-        card = await self.card_for(ask, old)
-        # Responses wait for a repair, so it moves no layer for room.
+        card = await self.card_for(request, old)
+        # A repair moves no layers to gain KV headroom, because responses wait for it.
         best_first = partial(
             self._candidates.best_first,
-            previous=self._previous(ask, old),
+            previous=self._previous(request, old),
             leaves_room=old is None,
             is_requested=is_requested,
         )
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
-            found = await best_first(ask, card, instance_id, old, silent)
+            found = await best_first(request, card, instance_id, old, silent)
             if found[0] or old is None or card.draft is None:
                 return found
-            # Without its draft model, the instance serves again, with the same responses.
-            return await best_first(ask, replace(card, draft=None), instance_id, old, silent)
+            # Drop the draft model if that makes the repair fit. The output does not change.
+            return await best_first(request, replace(card, draft=None), instance_id, old, silent)
 
-        fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates, ask.copy_depth)
+        fixed = _fixed_if(
+            request.is_fixed or (old is not None and old.placement.is_fixed), candidates, request.copy_depth
+        )
         before = next(
             (each for each in self.node_waits.absences().interrupted() if each.instance_id == instance_id), None
         )
         if before:  # it may have left the view with its only node, which still holds that epoch
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
-        load = None if old or before or ask.copy_depth else ask
+        load = None if old or before or request.copy_depth else request
         has_cut = load is None or self._previous(load, None) is not None
         placed = await self._leasing.place_best(
-            instance_id, epoch, fixed, is_repair=old is not None, ask=load, has_cut=has_cut
+            instance_id, epoch, fixed, is_repair=old is not None, request=load, has_cut=has_cut
         )
-        if before and satisfies(before.placement, ask) and not placed.placement.stands_in_for:
+        if before and satisfies(before.placement, request) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before
         return placed
 
-    def _previous(self, ask: Place, replaced: Instance | None) -> Placement | None:
-        """The placement whose cut `ask` should keep. None for a further instance."""
-        is_users_load = not (ask.least_pool_tokens or ask.placement)
+    def _previous(self, request: Place, replaced: Instance | None) -> Placement | None:
+        """The placement whose cut `request` should keep. None for a further instance."""
+        is_users_load = not (request.least_pool_tokens or request.placement)
         if replaced is None:
-            previous = None if self._staying(ask.model_id) else self.last_placements.of(ask.model_id)
-            starts_again = is_users_load and ask.workload.context_tokens < self._this_node.settings.context_tokens
+            previous = None if self._staying(request.model_id) else self.last_placements.of(request.model_id)
+            starts_again = is_users_load and request.workload.context_tokens < self._this_node.settings.context_tokens
         else:
             previous = replaced.placement.stands_in_for or replaced.placement
-            starts_again = is_users_load and ask.replaces
+            starts_again = is_users_load and request.replaces
         if previous is None or not starts_again:
             return previous
-        # It starts from the context that it names, and without the options of an earlier load.
+        # A user's load starts from its own context length, without the options of the previous load.
         return None if previous.is_fixed else replace(previous, needed_tokens=0)
 
-    async def card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
-        """The model's card with the draft model that `ask` names, or else with that of `old`."""
-        card = (await self._this_node.model_cards.get(ask.model_id)).card
-        return await self._with_draft(card, (ask.placement or ask.workload).draft, None if ask.placement else old)
+    async def card_for(self, request: Place, old: Instance | None = None) -> ModelCard:
+        """The model's card with the draft model that `request` names, or else with that of `old`."""
+        card = (await self._this_node.model_cards.get(request.model_id)).card
+        return await self._with_draft(
+            card, (request.placement or request.workload).draft, None if request.placement else old
+        )
 
     async def _with_draft(self, card: ModelCard, wanted: str, present: Instance | None) -> ModelCard:
-        """`card` with the draft model that is `wanted`, else with that of the `present` instance, if its files are left.
+        """`card` with the `wanted` draft model, or else with that of the `present` instance if a node still has its files.
 
         Raises:
-            UnknownModel, PeerLost: no node has the one that is wanted, or answers. BadInput: it cannot be this model's
+            UnknownModel, PeerLost: no reachable node has the wanted draft model. BadInput: it cannot be this model's
             draft model.
         """
         had = present.placement.draft if present else ""
@@ -489,13 +495,13 @@ class PlannerService:
             log.warning("%s continues without its draft model: %s", card.model_id, error)
             return card
 
-    def _usable_instance(self, ask: Place) -> Instance | None:
-        """An instance in the view that satisfies `ask` and is not broken."""
-        for instance in self._not_deleted(ask.model_id):
-            is_usable = self._this_node.is_usable(instance, ask.out_of_reach) and not (
-                ask.replaces and self.is_extra(instance)
+    def _usable_instance(self, request: Place) -> Instance | None:
+        """An instance in the view that satisfies `request` and is not broken."""
+        for instance in self._not_deleted(request.model_id):
+            is_usable = self._this_node.is_usable(instance, request.out_of_reach) and not (
+                request.replaces and self.is_extra(instance)
             )
-            if is_usable and satisfies(instance.placement, ask) and not self._this_node.is_outdated(instance):
+            if is_usable and satisfies(instance.placement, request) and not self._this_node.is_outdated(instance):
                 return instance
         return None
 
@@ -510,23 +516,23 @@ class PlannerService:
         known = self._this_node.instances_of(model_id)
         return [each for each in known if not self.is_deleted(each)]
 
-    def _unused_instance_id(self, ask: Place) -> tuple[InstanceId, Instance | None, int]:
+    def _unused_instance_id(self, request: Place) -> tuple[InstanceId, Instance | None, int]:
         """The first replica of the model without a usable instance.
 
         Returns its id, the unusable instance that will be replaced, if any, and the first epoch to try.
         """
-        by_id = {instance.instance_id: instance for instance in self._not_deleted(ask.model_id)}
+        by_id = {instance.instance_id: instance for instance in self._not_deleted(request.model_id)}
         absent_seats = [seat for each in self.node_waits.absences().absent.values() for seat in each.card.seats]
         replica = 0
         while True:
-            instance_id = instance_id_for(ask.model_id, replica)
+            instance_id = instance_id_for(request.model_id, replica)
             old = by_id.get(instance_id)
             # After a restart, only the stored cards tell which epochs the sleeping nodes will bring back.
             asleep = (seat.epoch for seat in absent_seats if seat.instance_id == instance_id)
             epoch = max(self._seats.next_epoch(instance_id), old.epoch + 1 if old else 1, max(asleep, default=0) + 1)
             if replica == 0:
-                epoch = max(epoch, ask.deleted_epoch + 1)
-            if epoch <= LAST_EPOCH and (old is None or not self._this_node.is_usable(old, ask.out_of_reach)):
+                epoch = max(epoch, request.deleted_epoch + 1)
+            if epoch <= LAST_EPOCH and (old is None or not self._this_node.is_usable(old, request.out_of_reach)):
                 return instance_id, old, epoch
             replica += 1
 

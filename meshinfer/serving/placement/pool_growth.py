@@ -163,9 +163,13 @@ class PoolGrowth:
             )
             same_seats = await self._without_loss(running[0], card, same_seats, is_needed=is_needed)
             try:
-                if is_needed and self._disks and (ask := await self._disks.ask(model_id, tokens, avoid, images=images)):
-                    ask = replace(ask, replaces=True, least_pool_tokens=tokens)
-                    await self._eviction.wait_for_resize(await self._first_of(same_seats, [ask]))
+                if (
+                    is_needed
+                    and self._disks
+                    and (request := await self._disks.ask(model_id, tokens, avoid, images=images))
+                ):
+                    request = replace(request, replaces=True, least_pool_tokens=tokens)
+                    await self._eviction.wait_for_resize(await self._first_of(same_seats, [request]))
                 elif is_needed:
                     in_order = [replace(each, keeps_order=True) for each in anywhere if can_shift(old)]
                     try:
@@ -243,7 +247,7 @@ def _asks(
     constraints = Constraints.like(old)
     if old.is_fixed:
         constraints = replace(constraints, nodes=old.node_ids, strategy=old.strategy)
-    ask = Place(
+    request = Place(
         old.model_id,
         Workload(),
         constraints,
@@ -254,9 +258,9 @@ def _asks(
     )
     # Direct channels, because a runner that has been in a group of MLX cannot join another.
     same_seats = [
-        replace(ask, workload=each, placement=replace(old, context_tokens=each.context_tokens, channel=DIRECT))
+        replace(request, workload=each, placement=replace(old, context_tokens=each.context_tokens, channel=DIRECT))
         for each in sizes
         if each.concurrency == old.concurrency
     ]
     without_draft = [replace(each, draft="") for each in sizes[-1:] if each.draft]
-    return same_seats, [replace(ask, workload=each) for each in (*sizes, *without_draft)]
+    return same_seats, [replace(request, workload=each) for each in (*sizes, *without_draft)]

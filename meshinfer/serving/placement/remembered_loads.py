@@ -52,7 +52,7 @@ class RememberedLoads:
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node = this_node
         self._path = this_node.settings.home / FILE_NAME
-        self._loads = {ask.model_id: ask for ask in self._read()}
+        self._loads = {request.model_id: request for request in self._read()}
         """In the order of their loads."""
         self._pinned = this_node.settings.pinned_models
         self._wanted = dict.fromkeys([*self._pinned, *reversed(self._loads)])
@@ -70,10 +70,10 @@ class RememberedLoads:
         """The options with which the user loaded this model."""
         return self._loads.get(model_id)
 
-    async def remember(self, ask: Place) -> None:
-        self._loads.pop(ask.model_id, None)
-        self._loads[ask.model_id] = replace(ask, replaces=False)
-        self._wanted[ask.model_id] = None
+    async def remember(self, request: Place) -> None:
+        self._loads.pop(request.model_id, None)
+        self._loads[request.model_id] = replace(request, replaces=False)
+        self._wanted[request.model_id] = None
         self._changed.set()
         await self._write()
 
@@ -200,10 +200,10 @@ class RememberedLoads:
                 log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
 
 
-def _stored_form(ask: Place) -> dict[str, Any]:
+def _stored_form(request: Place) -> dict[str, Any]:
     """An entry of the file. Defaults for engines and KV formats are omitted, so that files keep their earlier format."""
-    entry: dict[str, Any] = msgspec.to_builtins(ask)
-    entry["placement"] = ask.placement and ask.placement.to_json()
+    entry: dict[str, Any] = msgspec.to_builtins(request)
+    entry["placement"] = request.placement and request.placement.to_json()
     for name in ("kv_cache", "engine", "disk_experts"):
         if not entry["constraints"].get(name):
             entry["constraints"].pop(name, None)

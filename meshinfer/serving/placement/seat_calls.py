@@ -79,9 +79,9 @@ class SeatCalls:
 
         async def lease(index: int) -> None:
             need_bytes = candidate.memory[index].need_bytes
-            ask = Lease(instance_id, epoch, placement, index, need_bytes, begun_epoch)
+            request = Lease(instance_id, epoch, placement, index, need_bytes, begun_epoch)
             try:
-                answers[index] = await self._call_seat(placement.seats[index].node_id, LEASE, ask, LeaseAnswer)
+                answers[index] = await self._call_seat(placement.seats[index].node_id, LEASE, request, LeaseAnswer)
             except MeshinferError as error:
                 answers[index] = LeaseAnswer(granted=False, why=str(error)[:2048])
                 if isinstance(error, SILENCE):

@@ -54,7 +54,7 @@ class SeatChannels:
         self._find = find
         this_node.transport.serve(OPEN_CHANNEL, self._on_open_channel)
 
-    async def offer(self, peer: NodeId, ask: OpenChannel) -> ChannelOffer:
+    async def offer(self, peer: NodeId, request: OpenChannel) -> ChannelOffer:
         """Allow `peer`, for one of its seats or as an origin, to dial one of this node's runners.
 
         Raises:
@@ -63,26 +63,28 @@ class SeatChannels:
         """
         held: HeldRunner | None = None
         with trio.move_on_after(LISTEN_WAIT_SECONDS):  # a refused caller would retry up to a second later
-            held = await self._find(SeatKey(ask.instance_id, ask.epoch, ask.to_seat))
+            held = await self._find(SeatKey(request.instance_id, request.epoch, request.to_seat))
         if held is None:
             raise Refused(
-                f"no runner here for seat {ask.to_seat} of instance {ask.instance_id} epoch {ask.epoch}",
+                f"no runner here for seat {request.to_seat} of instance {request.instance_id} epoch {request.epoch}",
                 do="read the instance again: it may have a newer epoch",
             )
-        if ask.from_seat >= 0:
+        if request.from_seat >= 0:
             seats = held.placement.seats
-            if ask.from_seat >= len(seats) or seats[ask.from_seat].node_id != peer:
-                raise Refused(f"seat {ask.from_seat} of instance {ask.instance_id} is not {peer}'s")
+            if request.from_seat >= len(seats) or seats[request.from_seat].node_id != peer:
+                raise Refused(f"seat {request.from_seat} of instance {request.instance_id} is not {peer}'s")
         runner = held.runner
         with trio.move_on_after(LISTEN_WAIT_SECONDS):
             await runner.heard.wait()
         if runner.listening is None:
             raise Refused("the runner does not listen yet", do="try again in a moment")
-        if ask.role == "origin":
-            held.origins.asked(peer, ask.certificate_der, trio.current_time())
+        if request.role == "origin":
+            held.origins.asked(peer, request.certificate_der, trio.current_time())
         token = secrets.token_bytes(32)
         try:
-            await runner.send(ExpectChannel(ask.role, ask.from_seat, ask.certificate_der, token, TOKEN_LAPSE_SECONDS))
+            await runner.send(
+                ExpectChannel(request.role, request.from_seat, request.certificate_der, token, TOKEN_LAPSE_SECONDS)
+            )
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise PeerLost("the runner is gone") from error
         addresses, listening = self._this_node.transport.addresses(), runner.listening
@@ -91,16 +93,16 @@ class SeatChannels:
         shared_port = 0 if is_here else port_of(addresses)
         return ChannelOffer(hosts, listening.port, listening.certificate_der, token, held.loads, shared_port)
 
-    async def ask(self, node: NodeId, ask: OpenChannel) -> ChannelOffer:
+    async def ask(self, node: NodeId, request: OpenChannel) -> ChannelOffer:
         """Get an offer from `node`, which may be this one.
 
         Raises:
             MeshinferError: `offer` failed there, or the node does not answer.
         """
         if node == self._this_node.node_id:
-            return await self.offer(node, ask)
+            return await self.offer(node, request)
         timeout = self._this_node.settings.call_timeout_seconds + LISTEN_WAIT_SECONDS
-        offer = decode(ChannelOffer, await self._this_node.mesh.call(node, OPEN_CHANNEL, encode(ask), timeout))
+        offer = decode(ChannelOffer, await self._this_node.mesh.call(node, OPEN_CHANNEL, encode(request), timeout))
         known = self._this_node.mesh.best_host(node)  # the address that works at present
         return self._this_node.with_route(node, replace(offer, hosts=_hosts(known, offer.hosts)))
 
@@ -116,12 +118,14 @@ class SeatChannels:
         await runner.heard.wait()
         assert runner.listening is not None
         role, target = channel.role, channel.target
-        ask = OpenChannel(key.instance_id, key.epoch, key.seat_index, target, role, runner.listening.certificate_der)
+        request = OpenChannel(
+            key.instance_id, key.epoch, key.seat_index, target, role, runner.listening.certificate_der
+        )
         peer = placement.seats[target].node_id
         backoff = 0.1
         while True:  # cancelled when the runner ends; the ledger fails a seat whose channels are not open in time
             try:
-                offer = await self.ask(peer, ask)
+                offer = await self.ask(peer, request)
                 await runner.send(DialChannel(role, target, offer))
             except MeshinferError as error:
                 log.debug("seat %s: no offer yet for the %s channel to seat %d: %s", key, role, target, error)

@@ -57,23 +57,23 @@ class Helping:
             if self._helping() or self._node.own_card().helps:
                 await self._review()
 
-    async def ask(self, ask: AskHelp) -> HelpReply:
+    async def ask(self, request: AskHelp) -> HelpReply:
         """Ask the node of a seat, which may be this one.
 
         Raises:
             Refused: it is busy. MeshinferError: it cannot help.
         """
-        node_id = ask.placement.seats[ask.seat_index].node_id
+        node_id = request.placement.seats[request.seat_index].node_id
         if node_id == self._node.node_id:
-            return await self._reply(ask)
+            return await self._reply(request)
         seconds = self._node.settings.call_timeout_seconds
-        return decode(HelpReply, await self._node.mesh.call(node_id, ASK_HELP, encode(ask), seconds))
+        return decode(HelpReply, await self._node.mesh.call(node_id, ASK_HELP, encode(request), seconds))
 
     async def _on_ask(self, _peer: NodeId, payload: bytes) -> bytes:
         return encode(await self._reply(decode(AskHelp, payload)))
 
-    async def _reply(self, ask: AskHelp) -> HelpReply:
-        placement, index = ask.placement, ask.seat_index
+    async def _reply(self, request: AskHelp) -> HelpReply:
+        placement, index = request.placement, request.seat_index
         placement.validate()
         if index >= len(placement.seats) or placement.seats[index].node_id != self._node.node_id:
             raise BadInput(f"seat {index} of placement {placement.placement_id} is not this node's")
@@ -85,10 +85,10 @@ class Helping:
         if card.digest != placement.model_digest:
             raise NoRoom(f"it has another version of {placement.model_id}")
         async with self._lock:
-            found = (each for each in self._ledger.running_seats() if _covers(each, ask))
+            found = (each for each in self._ledger.running_seats() if _covers(each, request))
             seat = max(found, key=lambda each: (each.is_warm, each.role != "helping"), default=None)
-            if seat is None and ask.may_load:
-                await self._load(ask, card)
+            if seat is None and request.may_load:
+                await self._load(request, card)
             if seat is None or not seat.is_warm:
                 return HelpReply()
             if seat.traits.is_expendable and seat.placement.pool_tokens < placement.pool_tokens:
@@ -96,19 +96,23 @@ class Helping:
         own = replace(seat.placement, seats=(seat.placement.seats[seat.key.seat_index],))
         return HelpReply(HelpingRunner(seat.key.instance_id, seat.key.wire_epoch, own))
 
-    async def _load(self, ask: AskHelp, card: ModelCard) -> None:
-        node, ledger, key = self._node, self._ledger, SeatKey.of_helping(ask.instance_id, ask.seat_index)
-        if not node.settings.standby or len(self._helping()) >= MOST_HELPS or node.instance(ask.instance_id) is None:
+    async def _load(self, request: AskHelp, card: ModelCard) -> None:
+        node, ledger, key = self._node, self._ledger, SeatKey.of_helping(request.instance_id, request.seat_index)
+        if (
+            not node.settings.standby
+            or len(self._helping()) >= MOST_HELPS
+            or node.instance(request.instance_id) is None
+        ):
             raise NoRoom("it keeps no further layers loaded")
         for old in self._helping():
-            if old.key.instance_id == ask.instance_id:
+            if old.key.instance_id == request.instance_id:
                 await self._perform(ledger.end_standby(old.key, "other layers are needed"))
-        if await self._backups.start_now(ask.instance_id):
+        if await self._backups.start_now(request.instance_id):
             return
         own, chunk_tokens = node.own_card(), node.settings.prefill_chunk_tokens
         idle = with_usable(own, lambda pool, usable: int(usable * (1 - HEADROOM)) - ledger.warm_bytes(pool))
         placement = await node.in_thread(
-            partial(with_helper_on, idle, ask.placement, ask.seat_index, card, chunk_tokens)
+            partial(with_helper_on, idle, request.placement, request.seat_index, card, chunk_tokens)
         )
         if placement is None:
             raise NoRoom("too little of its memory is idle")
@@ -137,9 +141,9 @@ class Helping:
                 seat.runner.watch.steps,
                 used_at if steps == seat.runner.watch.steps and seat.is_warm else now,
             )
-            ask = AskHelp(key.instance_id, seat.placement, key.seat_index)
+            request = AskHelp(key.instance_id, seat.placement, key.seat_index)
             is_replaced = any(
-                each is not seat and each.is_warm and _covers(each, ask) for each in self._ledger.running_seats()
+                each is not seat and each.is_warm and _covers(each, request) for each in self._ledger.running_seats()
             )
             is_useless = is_replaced or not self._may_help or now > used_at + UNUSED_SECONDS
             if (
@@ -170,15 +174,15 @@ class Helping:
         return [seat for seat in self._ledger.running_seats() if seat.role == "helping"]
 
 
-def _covers(held: HeldSeat, ask: AskHelp) -> bool:
+def _covers(held: HeldSeat, request: AskHelp) -> bool:
     """Whether an origin can use this seat's runner for the requested layers, once they are loaded."""
-    own, wanted = held.placement.seats[held.key.seat_index], ask.placement.seats[ask.seat_index]
+    own, wanted = held.placement.seats[held.key.seat_index], request.placement.seats[request.seat_index]
     if held.traits.has_channels:
         is_open = held.state == "ready" and len(held.placement.seats) == 1
     else:
-        is_open = held.traits.is_expendable and held.key.instance_id == ask.instance_id
+        is_open = held.traits.is_expendable and held.key.instance_id == request.instance_id
     has_layers = own.start <= wanted.start and wanted.end <= own.end and own.ranks == 1
-    return is_open and has_layers and _is_same_model(held.placement, ask.placement)
+    return is_open and has_layers and _is_same_model(held.placement, request.placement)
 
 
 def _is_same_model(one: Placement, other: Placement) -> bool:

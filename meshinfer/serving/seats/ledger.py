@@ -205,7 +205,7 @@ class SeatLedger:
         effects: list[SeatEffect] = []
         for seat in list(self._seats.values()):
             if seat.key.instance_id == instance_id and seat.begun_epoch <= void:
-                # This may be a repair that has reached a higher epoch. A repair of that one is void as well.
+                # The seat may belong to a repair in a higher epoch. Extend the deletion to that epoch and its next repair.
                 void = self._epochs.delete(instance_id, seat.key.epoch, now, deletion.is_automatic)
                 freed += seat.held_in(MAIN_POOL) if seat.traits.is_announced else 0
                 effects += self._drop(seat, "deleted")
@@ -229,7 +229,7 @@ class SeatLedger:
     # --- standbys -------------------------------------------------------------------------------
 
     def stand_by(self, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> list[SeatEffect]:
-        """Load a standby, if no runner and no lease has the memory that it `needs` in each pool."""
+        """Load a standby if the memory that it `needs` in each pool is neither held nor leased."""
         fits = all(size <= self._budget.idle_bytes(pool) for pool, size in needs.items())
         if not fits or key in self.standbys():
             return []
@@ -247,12 +247,12 @@ class SeatLedger:
         return [RebindRunner(key, key, placement)]
 
     def end_standby(self, key: SeatKey, reason: str) -> list[SeatEffect]:
-        """End a standby, unless a lease counts on its layers."""
+        """End a standby, unless a lease will reuse its layers."""
         standby = self.standbys().get(key)
         return self._drop(standby, reason, at_once=True) if standby and not self._is_awaited(standby) else []
 
     def free_standbys(self) -> list[SeatEffect]:
-        """End standbys until all that is held fits. While there are leases, their commit decides: it may rebind runners."""
+        """End standbys until the held memory fits. Not while leases are open: their commit may rebind these runners."""
         if any(seat.state == "leased" for seat in self._seats.values()):
             return []
         return self._make_room(seat for seat in self._seats.values() if seat.traits.is_expendable)

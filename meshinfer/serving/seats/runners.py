@@ -70,7 +70,7 @@ LISTEN_SECONDS = 5.0
 PROCESS_SECONDS = 45.0
 """The same for a new process, from its start. It takes 1.3 s there, and over 20 s under Wine on busy cores."""
 DRAFT_WAIT_SECONDS = 15.0
-"""The most that an automatic draft model may arrive after a seat's layers: `auto_draft.COPY_SECONDS`, and the time to verify
+"""How long a seat waits for an automatic draft model after its layers: `auto_draft.COPY_SECONDS`, and the time to verify
 and describe it on busy cores."""
 DRAFT_STALL_SECONDS = 5.0
 """The same for a copy without progress. Both nodes may first have to start their transfer processes."""
@@ -392,13 +392,13 @@ class SeatRunners:
             return
         if isinstance(message, Loaded):
             held.loads, held.weight_bytes, held.block_format = False, message.active_bytes, message.block_format
-            if not ROLES[held.key.first_role].has_channels:  # it may compute for hours before an epoch takes it over
+            if not ROLES[held.key.first_role].has_channels:  # a standby's load ends here; it may never be linked
                 held.attempt = None
             log.info("seat %s: its layers are loaded, in %.2f s", held.key, message.seconds)
         if isinstance(message, RunnerFailed) and held.attempt and not held.is_settled:
             self._failed_loads.record(held.attempt, message.code, failure_text(message), trio.current_time())
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
-            # Before the seat fails: its repair must be planned with the lower figure.
+            # Lower the node's memory before the seat fails, so that the repair is planned with it.
             self._lower_offer(held, message.peak_engine_bytes)
         if isinstance(message, RunnerFailed) and (
             message.code == EngineFault.code or message.what == ILLEGAL_INSTRUCTION
@@ -456,7 +456,7 @@ class SeatRunners:
     async def _await_listening(self, held: HeldRunner) -> None:
         """Fail the seat if its runner does not report its port in time.
 
-        Waits second by second: time in which the machine was suspended counts as one of them at most. A process that still
+        It polls each second, so a suspend counts as one second at most. A process that still
         computes gets more time, because on an overloaded machine the next one would start no faster.
         """
         runner, used_seconds = held.runner, 0.0

@@ -78,7 +78,7 @@ class Answering:
     channels: RunnerChannels
     warm_instances: WarmInstances
     progressed: Callable[[], None] = lambda: None
-    """Called for each sign of progress: of this request, or of those that it waits for."""
+    """Called when this request, or one that it waits for, makes progress."""
     waits: BlockWaits | None = None
     routing: RequestRouting | None = None
     sharing: PrefillSharing | None = None
@@ -146,7 +146,7 @@ class Answering:
         self.attempts.log.continue_on(instance.placement)
         self._report_repair(instance)
         outcome = await self._prepare_cache(instance)
-        self.attempts.log.instance = instance  # only now: blocks come from the previous one
+        self.attempts.log.instance = instance  # not earlier: KV blocks are fetched from the previous instance
         return outcome or await self._stream(instance)
 
     def _report_repair(self, instance: Instance) -> None:
@@ -166,7 +166,7 @@ class Answering:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
             self.progressed()
             self.attempts.has_begun |= sign.phase == "loading"
-        elif self._waits_for:  # each poll plans again
+        elif self._waits_for:  # do not report planning at each poll for an absent node
             return
         # Once a response was interrupted, its client sees planning as part of the repair.
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
@@ -206,7 +206,7 @@ class Answering:
         return Begun(digest, self.attempts.least_tokens, self.attempts.log.instance) if digest else None
 
     async def _follow(self, begun: Begun, avoid: frozenset[NodeId]) -> Instance:
-        """The present epoch of an instance that was chosen before, or its substitute."""
+        """The current epoch of the instance on which the response began, or its replacement."""
         instance = await self._ready_instance(avoid, begun)
         if self.routing and self.request.prompt_ids:
             self.routing.assign(self._routed, instance)
@@ -222,7 +222,7 @@ class Answering:
     # --- 2. prepare its cache ---------------------------------------------------------------------
 
     async def _prepare_cache(self, instance: Instance) -> AttemptOutcome | None:
-        """Let others compute or send what the session would have to prefill. Returns None if the attempt goes on."""
+        """Shorten the prefill: wait for a common prefix, fetch KV blocks, or share it with idle nodes. Returns None if the attempt goes on."""
         request, emitted = self.request, self.attempts.log.emitted
         if self.routing and not emitted:
             await self.routing.await_common_prefix(self._routed, instance, self._waiting)
@@ -358,8 +358,8 @@ class Answering:
                 self._routed.position = tokens or self._routed.position
                 self.events.send_nowait(Waiting("prefill", tokens / total if total else 1.0))
             case SessionFailed(_, code, what):
-                # "refused": the runner serves another epoch by now, so this instance is gone; or it has not noticed yet
-                # that the channel of the session before was lost.
+                # "refused": the runner serves another epoch by now, so this instance is gone; or it has not noticed
+                # that the previous session's channel was lost.
                 kind = PeerLost if code == "refused" else ERRORS_BY_CODE.get(code, GenerationFailed)
                 if kind in (BadInput, MissingExtra):
                     raise kind(what)
@@ -428,7 +428,7 @@ class Answering:
         self, error: MeshinferError, instance: Instance | None, wait_for: Callable[[Collection[ModelId]], None]
     ) -> Pause | None:
         """Record a failed attempt. Returns and raises as `Attempts.failed` does."""
-        self._routed.node_ids = ()  # no request may wait for this one's prefix now
+        self._routed.node_ids = ()  # other requests must stop waiting for this one's prefix
         self._interruption = None
         if isinstance(error, NodeAway):
             error = await self.planner.naming_length(error, self.request.model_id, self.attempts.least_tokens)

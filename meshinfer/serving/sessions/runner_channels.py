@@ -139,10 +139,10 @@ class InstanceChannels:
         self._has_records.set()
         return receive
 
-    def ask(self, ask: AskLayout | EmbedBatch | OpenPrefill) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+    def ask(self, request: AskLayout | EmbedBatch | OpenPrefill) -> trio.MemoryReceiveChannel[ReceivedRecord]:
         """As `open`, for a record with one reply. The caller must `end` it too."""
-        receive = self._listen(ask.session_id, 1)
-        self._to_open[ask.session_id] = ask
+        receive = self._listen(request.session_id, 1)
+        self._to_open[request.session_id] = request
         self._has_records.set()
         return receive
 
@@ -344,11 +344,11 @@ class RunnerChannels:
 
     async def _dial(self, instance: Instance, seat_index: int) -> OriginChannel:
         node = instance.placement.seats[seat_index].node_id
-        ask = OpenChannel(
+        request = OpenChannel(
             instance.instance_id, instance.epoch, -1, seat_index, "origin", self._this_node.origin_certificate_der
         )
         try:
-            channel = await self._this_node.open_channel(await self._seat_channels.ask(node, ask))
+            channel = await self._this_node.open_channel(await self._seat_channels.ask(node, request))
         except Unanswered:
             report_unanswered_dial(self._this_node, node)
             raise

@@ -22,6 +22,7 @@ from mlx import nn
 from mlx_lm.models.cache import trim_prompt_cache
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.caches.blocks import shared_length
 from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.drafting.draft_model import shown_to
@@ -35,7 +36,6 @@ from meshinfer.engine.mlx.machine.platform import Platform, uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.pipeline.caching.prefix_cache import shared_length
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
 from meshinfer.wire.steps import StepControl
 

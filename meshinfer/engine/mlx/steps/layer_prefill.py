@@ -21,32 +21,32 @@ if TYPE_CHECKING:
 
 
 class MlxLayerPrefill:
-    """A sequence on the `layers` of `stepper`."""
+    """A sequence on the `layers` of `stage`."""
 
-    def __init__(self, stepper: MlxStage, layers: range) -> None:
-        self._stepper, self._part = stepper, stepper.stage.part(layers.start, layers.stop)
+    def __init__(self, stage: MlxStage, layers: range) -> None:
+        self._stage, self._part = stage, stage.stage.part(layers.start, layers.stop)
         self._entry = as_entry(self._part.make_cache())
 
     def restore(self, blocks: Iterable[KvBlock]) -> None:
-        with self._part.applied(), without_reads(self._stepper.experts):
+        with self._part.applied(), without_reads(self._stage.experts):
             layout = layout_of(lazily_filled(self._part))
         with reporting_out_of_memory():
             import_chain(self._part, self._entry, blocks, layout)
 
     def prefill(self, token_ids: Sequence[int], activations: Sequence[Tensor]) -> tuple[Tensor, ...]:
-        stepper, part, cache = self._stepper, self._part, self._entry.full()
+        stage, part, cache = self._stage, self._part, self._entry.full()
         with reporting_out_of_memory(), part.applied():
             try:
-                outputs: Any = part(stepper.token_array([token_ids]), stepper.from_tensors(activations), cache)
+                outputs: Any = part(stage.token_array([token_ids]), stage.from_tensors(activations), cache)
             except BadInput as error:
                 raise ProtocolError(str(error)) from error
             outputs = () if part.is_last else outputs  # lazy logits save the LM head
-            if isinstance(stepper.mtp, MlxMtpHead):
-                stepper.mtp.skip_call()
+            if isinstance(stage.mtp, MlxMtpHead):
+                stage.mtp.skip_call()
             mx.eval(outputs, part.state_arrays(cache))
         self._entry.length += len(token_ids)
         mx.clear_cache()
-        return stepper.to_tensors(outputs)
+        return stage.to_tensors(outputs)
 
     def export_block(self, end: int, *, with_state: bool) -> list[bytes] | None:
         with reporting_out_of_memory():
