@@ -13,6 +13,7 @@ from __future__ import annotations
 
 RENAMED = {
     # modules
+    "api.call_stream": "api.dialect",
     "cli.agent_lookup": "cli.agents.agent_lookup",
     "cli.autostart": "cli.conversation.autostart",
     "cli.background": "cli.agents.background",

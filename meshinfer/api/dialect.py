@@ -7,7 +7,7 @@ events (`TextPiece`, `Ended`, `Waiting`, errors). The dialect encodes them in th
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Protocol
 
 from meshinfer.api.errors import openai_body
@@ -17,6 +17,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_wait
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import Continuation, TextSide
+from meshinfer.text.tool_calls.parser import CallDelta
 from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts
 from meshinfer.wire.requests import FinishReason, Generated, Waiting
 
@@ -112,7 +113,7 @@ class GenerationInput:
     is_raw: bool = False
     """Continue the contents of `messages` without a chat template. Unlike `prompts`, they may have images."""
     streams_calls: bool = False
-    """The response is a stream with deltas for tool calls (`call_stream`). Otherwise a broken call stays text."""
+    """The response is a stream with deltas for tool calls (`until_broken_call`). Otherwise a broken call stays text."""
     may_truncate: bool = False
     """The client leaves `truncates` to `Settings.truncate_chats`."""
     warnings: tuple[str, ...] = ()
@@ -303,3 +304,26 @@ def token_logprob(token: Generated, model: TextSide) -> dict[str, Any]:
 def _entry(token_id: int, logprob: float, model: TextSide) -> dict[str, Any]:
     text, data = model.token_text(token_id)
     return {"token": text, "logprob": max(logprob, LOWEST_LOGPROB), "bytes": list(data) if data else None}
+
+
+def until_broken_call(delta: TextDelta) -> tuple[TextDelta, bool]:
+    """The part of `delta` that may be sent, and whether it ends with a broken call.
+
+    Sent arguments cannot be withdrawn, and clients repair partial JSON. They take a call for complete when anything follows
+    it. So a broken call ends its completion, and each protocol reports that completion as cut off or failed.
+    """
+    ends = [call.end for call in delta.call_deltas]
+    if "broken" not in ends:
+        return delta, False
+    calls = delta.call_deltas[: ends.index("broken") + 1]
+    if not any(call.name for call in calls):  # the text follows it
+        return TextDelta("", call_deltas=calls), True
+    complete = delta.tool_calls[: sum(call.end == "complete" for call in calls)]
+    return replace(delta, tool_calls=complete, call_deltas=calls), True
+
+
+def calls_around_text(delta: TextDelta) -> tuple[tuple[CallDelta, ...], tuple[CallDelta, ...]]:
+    """Split the call deltas: the open call continues before the reasoning and text, and new calls begin after them."""
+    calls = delta.call_deltas or tuple(CallDelta(call.name, call.arguments, "complete") for call in delta.tool_calls)
+    first_new = next((index for index, call in enumerate(calls) if call.name), len(calls))
+    return calls[:first_new], calls[first_new:]

@@ -22,8 +22,16 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
-from meshinfer.api.call_stream import until_broken_call
-from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
+from meshinfer.api.dialect import (
+    AnswerEnd,
+    Ended,
+    GenerationEvent,
+    GenerationInput,
+    TextPiece,
+    Timing,
+    Usage,
+    until_broken_call,
+)
 from meshinfer.api.errors import ContextExceeded, UnsupportedParameter, meshinfer_error_in
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.api.call_stream import until_broken_call
-from meshinfer.api.dialect import Dialect, RequestFacts, TextPiece, Usage
+from meshinfer.api.dialect import Dialect, RequestFacts, TextPiece, Usage, until_broken_call
 from meshinfer.api.inference import ADAPTERS
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.tools import OpenCall, offered_tools

@@ -13,8 +13,7 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from meshinfer.api.anthropic.conversation import SIGNATURE, signature_with
-from meshinfer.api.call_stream import calls_around_text
-from meshinfer.api.dialect import AnswerEnd, Choice, Dialect, Ended, TextPiece, Usage
+from meshinfer.api.dialect import AnswerEnd, Choice, Dialect, Ended, TextPiece, Usage, calls_around_text
 from meshinfer.api.errors import anthropic_body
 from meshinfer.api.http.sse import to_json, typed_event
 from meshinfer.api.parameters.request_fields import parsed_arguments

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Literal
 from msgspec import Raw
 from pydantic import AliasChoices, BeforeValidator, Field
 
-from meshinfer.api.call_stream import calls_around_text
 from meshinfer.api.dialect import (
     AnswerEnd,
     Choice,
@@ -25,6 +24,7 @@ from meshinfer.api.dialect import (
     Timing,
     Tools,
     Usage,
+    calls_around_text,
     token_logprob,
 )
 from meshinfer.api.errors import BadParameter

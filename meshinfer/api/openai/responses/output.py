@@ -16,8 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from meshinfer.api.call_stream import calls_around_text
-from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
+from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage, calls_around_text
 from meshinfer.api.errors import error_fields, openai_body
 from meshinfer.api.http.sse import to_json, typed_event
 from meshinfer.api.openai.responses.items import packed_summary
