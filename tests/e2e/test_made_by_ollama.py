@@ -59,8 +59,8 @@ def question(name: str) -> dict[str, Any]:
     return asked | {"logprobs": True, "top_logprobs": 2}
 
 
-def compare(url: str, name: str, theirs: dict[str, Any], *, is_strict: bool = True) -> None:
-    """Up to the first near tie. Only `IN_CI` is strict, because other families are not measured."""
+def compare(url: str, name: str, theirs: dict[str, Any]) -> None:
+    """Up to the first near tie."""
     reply = HTTP.post(f"{url}/api/generate", json=question(name), timeout=120)
     assert reply.is_success, reply.text
     ours = reply.json()
@@ -74,10 +74,9 @@ def compare(url: str, name: str, theirs: dict[str, Any], *, is_strict: bool = Tr
             assert best - second < NEAR_TIE, (own, expected)
             break
     else:
-        if is_strict:
-            assert len(ours["logprobs"]) == len(theirs["logprobs"])
-    if is_strict:  # a near tie between two experts moves a single one
-        assert sum(not error < TOLERANCE for error in errors) <= 1, errors
+        assert len(ours["logprobs"]) == len(theirs["logprobs"])
+    # A near tie between two experts moves a single log-probability.
+    assert sum(not error < TOLERANCE for error in errors) <= 1, errors
     assert statistics.median(errors) < TOLERANCE, errors
 
 
@@ -94,14 +93,14 @@ def test_it_answers_as_in_ollama(group: AgentGroup[OllamaOnFirst], ollama: RealO
 
     group.free()
     assert f"{name}:latest" in str(get(first, "/api/tags")), "before its first use"
-    compare(first.url, name, theirs, is_strict=family in IN_CI)
+    compare(first.url, name, theirs)
     assert "vision" not in HTTP.post(f"{first.url}/api/show", json={"model": name}).json()["capabilities"]
     wait_for("n1 knows the model", 30, lambda: name in str(get(second, "/api/tags")))
     is_on_both = family in ON_BOTH_ENGINES
     for engines in [("llama",), ("llama", "mlx")] if is_on_both else [("llama", "llama")] * (family != "gemma4small"):
         group.engines = engines
         group.place(group.node_ids()[: len(engines)], model_id)
-        compare(second.url, model_id, theirs, is_strict=family in IN_CI)
+        compare(second.url, model_id, theirs)
 
     (stored,) = group.machines.directory.glob(f"n0/models/*{name}/model.gguf")
     assert stored.samefile(ollama.weights(name))
