@@ -83,7 +83,9 @@ def test_images_survive_a_reload_an_edit_and_a_retry(node: Any, open_page: Calla
         page.get_by_label("Edit this message").click()
         page.get_by_label("Remove one.png").click()
         _answered(page, node, "third", lambda: page.keyboard.press("Enter"))
-        assert (_sizes(node), page.evaluate(STORED_IMAGES)) == ([(100, 100)], 1)
+        assert (_sizes(node), page.evaluate(STORED_IMAGES)) == ([(100, 100)], 2)
+        page.get_by_role("button", name="Previous version").first.click()
+        expect(asked).to_have_count(2)
 
 
 @pytest.mark.slow
