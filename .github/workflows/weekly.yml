@@ -31,6 +31,5 @@ jobs:
           sudo apt-get install -y -qq nftables faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu
           ./scripts/test-slow --list
           .venv/bin/python -m pip install -e ".[clients]"
-          npm install --prefix tests/api/clients
       - name: Run as root, for network namespaces
         run: sudo -E env "PATH=$PATH" ./scripts/test-slow ${{ matrix.parts }}

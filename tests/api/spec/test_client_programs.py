@@ -11,6 +11,7 @@ import trio
 from meshinfer.api.spec.clients import CLIENTS, Client
 from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, OFFLINE, running
+from tests.api.spec.test_clients import install_npm_packages
 
 ANSWER = "Paris."
 CHAT_OLLAMA = """from langchain_ollama import ChatOllama
@@ -46,8 +47,8 @@ async def test_the_printed_lines_get_an_answer(name: str, tmp_path: Path):
         pytest.importorskip(library)
     if client.language == "sh" and not shutil.which("sh"):
         pytest.skip("these lines are for a POSIX shell")
-    if client.language == "js" and not (PACKAGES / "node_modules").exists():
-        pytest.skip(f"npm install --prefix {PACKAGES}")
+    if client.language == "js":
+        install_npm_packages()
     async with running(tmp_path, backend=FakeBackend(tmp_path, script=Script(answer=ANSWER))) as server:
         lines = client.lines({"address": server.url, "model": MODEL, "key": "unused", "context": "4096"})
         command = [*INTERPRETERS[client.language], lines]

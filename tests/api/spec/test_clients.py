@@ -2,7 +2,7 @@
 
 The programs and the packages of JavaScript are in `clients/`:
 
-    pip install '.[clients]' && npm install --prefix tests/api/clients
+    pip install '.[clients]'
     ./scripts/test -m slow tests/api/spec/test_clients.py
     python -m tests.api.spec.test_clients       # writes the table of docs/reference/clients.md
 
@@ -18,6 +18,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,12 @@ from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, OFFLINE, Server, running
 
 PROGRAMS = Path(__file__).parents[1] / "clients"
+EXTRA_LIBRARIES = {
+    "litellm_chat.py": "litellm",
+    "langchain_chat.py": "langchain_ollama",
+    "pydantic_ai_agent.py": "pydantic_ai",
+}
+"""By program, a library that the lock file lacks."""
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "clients.md"
 FEATURES = {
     "answer": "answer",
@@ -135,8 +142,18 @@ class Program:
         self._process.communicate()
 
 
+def install_npm_packages() -> None:
+    if not (PROGRAMS / "node_modules").exists():
+        subprocess.run(["npm", "install", "--no-audit", "--no-fund", "--no-package-lock"], cwd=PROGRAMS, check=True)
+
+
 @pytest.fixture(scope="module")
 def program(request: pytest.FixtureRequest) -> Iterator[Program]:
+    name = request.param.program.split()[0]
+    if name.endswith(".mjs"):
+        install_npm_packages()
+    elif name in EXTRA_LIBRARIES and not find_spec(EXTRA_LIBRARIES[name]):
+        pytest.skip("it needs the extra `clients`")
     started = Program(request.param)
     yield started
     started.stop()
