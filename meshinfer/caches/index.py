@@ -256,9 +256,8 @@ class BlockIndex:
         return True
 
     def expire(self, now: float, max_age_seconds: float) -> None:
-        self._connection.execute(
-            "UPDATE blocks SET used_at = ? WHERE used_at > ?", (now, now)
-        )  # the clock was set back
+        # A time in the future means that the clock was set back.
+        self._connection.execute("UPDATE blocks SET used_at = ? WHERE used_at > ?", (now, now))
         for leaf in self._leaves(None) if max_age_seconds else ():
             if leaf.used_at >= now - max_age_seconds:
                 break

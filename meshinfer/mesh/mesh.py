@@ -520,9 +520,8 @@ class Mesh:
         self._unreached.forget(peers | self._roster.removed if self._roster else peers)
         other, warning = self._unreached.oldest(now), ""
         is_outcast = self._roster is not None and self._roster.is_outcast
-        if (
-            other and not (is_outcast or self._settings.is_asleep()) and not own.warning.startswith((REFUSED, BLOCKED))
-        ):  # those name the cause
+        # The warnings REFUSED and BLOCKED name the cause already.
+        if other and not (is_outcast or self._settings.is_asleep()) and not own.warning.startswith((REFUSED, BLOCKED)):
             warning = no_path(own.name, other.name, own.platform, other.platform)
         if warning != self._no_path:
             self._no_path = warning

@@ -251,9 +251,8 @@ class _Search:
         if seat is None:
             return None
         is_known = is_measured(self._topology, replace(self._placement, seats=(seat,)))
-        assumed = float(
-            is_known and not is_measured(self._topology, self._placement)
-        )  # an assumed speed is low on purpose
+        # An assumed speed is low on purpose.
+        assumed = float(is_known and not is_measured(self._topology, self._placement))
         if slowdown := self._query.slowdowns.get(node.node_id, assumed):
             sums = [slowdown * each for each in self._sums]
         else:

@@ -146,8 +146,8 @@ async def _connect(host: str, offer: ChannelOffer) -> tuple[trio.SocketStream, f
         with contextlib.suppress(OSError), own_port:
             return await trio.open_tcp_stream(host, offer.port), ANSWER_SECONDS
     if offer.ticket:
-        request = partial(connect_by_agent, offer.ticket, host, timed_out=own_port.cancelled_caught)
-        if routed := await trio.to_thread.run_sync(request, abandon_on_cancel=True):
+        connect = partial(connect_by_agent, offer.ticket, host, timed_out=own_port.cancelled_caught)
+        if routed := await trio.to_thread.run_sync(connect, abandon_on_cancel=True):
             return trio.SocketStream(trio.socket.from_stdlib_socket(routed)), RELAYED_ANSWER_SECONDS
     with trio.fail_after(CONNECT_SECONDS):
         return await trio.open_tcp_stream(host, offer.shared_port or offer.port), ANSWER_SECONDS

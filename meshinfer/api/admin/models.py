@@ -206,9 +206,8 @@ async def form_to_pull(backend: Backend, settings: Settings, name: str) -> Chose
     if len(forms) < 2 or names.exact(name):
         return None
     resolved = await trio.to_thread.run_sync(_meant_by_pull, names, name)
-    if resolved and not (
-        resolved.found and alias_of(resolved.model_id)
-    ):  # a form in another store only counts in the choice
+    # A form in another program's store is only a candidate in the choice of a form.
+    if resolved and not (resolved.found and alias_of(resolved.model_id)):
         return None
     return (await _chosen_forms(backend, settings, [alias_of(forms[0].model_id)]))[0]
 

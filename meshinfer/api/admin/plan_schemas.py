@@ -38,6 +38,7 @@ class _Placement(TypedDict):
     activations: NotRequired[str]
     kv_cache: NotRequired[str]
     draft: NotRequired[str]
+    auto_draft: NotRequired[bool]
     mtp: NotRequired[bool]
     vision: NotRequired[bool]
     embedder: NotRequired[bool]
@@ -54,6 +55,9 @@ class _Prediction(TypedDict):
     ttft_seconds: float
     tpot_seconds: float
     request_seconds: float
+    compute_seconds: float
+    link_seconds: float
+    overhead_seconds: float
     tokens_per_second: float
     tokens_per_second_alone: float
     served_tokens_per_second: float

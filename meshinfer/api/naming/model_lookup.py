@@ -97,9 +97,8 @@ async def found_to_list(backend: Backend) -> dict[str, FoundModel]:
 async def _resolved(names: ModelNames, name: str) -> MeantModel | None:
     if not (resolved := names.exact(name)):
         resolved = names.resolve(name, await _find(name))
-    if (
-        resolved and not (resolved.own or resolved.found) and resolved.model_id not in names.held
-    ):  # a namesake in another program
+    # No node holds it, but another program may have a model of that name.
+    if resolved and not (resolved.own or resolved.found) and resolved.model_id not in names.held:
         return replace(resolved, found=await _find(resolved.model_id))
     return resolved
 
@@ -138,9 +137,8 @@ async def model_to_run(backend: Backend, name: str, *, may_store: bool = True) -
 async def up_to_date(backend: Backend, resolved: MeantModel) -> MeantModel:
     """Wait until a model that was taken from another program matches its source there. Stores no new model."""
     is_followed = not resolved.found and await backend.wait_until_current(resolved.model_id)
-    if is_followed and resolved.model_id not in nameable_models(
-        backend
-    ):  # removed there, but a third program may hold it
+    # Removed there, but a third program may hold it.
+    if is_followed and resolved.model_id not in nameable_models(backend):
         found = await trio.to_thread.run_sync(find_model, resolved.model_id)
         return replace(resolved, found=found if found and found.model_id == resolved.model_id else None)
     return resolved

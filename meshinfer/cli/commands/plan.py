@@ -530,7 +530,7 @@ def explanation(answer: list[PreviewAnswer], nodes: Nodes) -> RenderableType:
 
 def _token(prediction: PredictionAnswer) -> str:
     parts = ", ".join(
-        f"{name} {format_seconds(prediction.get(f'{name}_seconds', 0.0))}" for name in ("compute", "link", "overhead")
+        f"{name} {format_seconds(prediction[f'{name}_seconds'])}" for name in ("compute", "link", "overhead")
     )
     batches = prediction.get("micro_batches", 1)
     return (

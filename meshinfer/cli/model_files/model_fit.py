@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agents.agent_lookup import agent_url
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.system.hardware.memory import available_bytes
-
-if TYPE_CHECKING:
-    pass
 
 THIS_MACHINE = "this machine"
 

@@ -103,9 +103,8 @@ def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
     attention = 4 * projector.number("block_count") * hidden * patches**2
     most_passes, most_tokens = projector.passes(side, side)
     most_patches = most_tokens * projector.merge**2
-    per_patch = 4 * (
-        4 * hidden + inner * (1 + any("ffn_gate" in each.name for each in tensors))
-    )  # with flash attention
+    # With flash attention.
+    per_patch = 4 * (4 * hidden + inner * (1 + any("ffn_gate" in each.name for each in tensors)))
     mask = 6 * most_patches**2 if projector.number("n_wa_pattern") or projector.number("window_size") else 0
     # The stage keeps the features of two images. mtmd's buffers hold a copy of the latest pass.
     features = 4 * cuts.input_width(header) * most_tokens * (2 * most_passes + 2)

@@ -147,9 +147,8 @@ class Projector:
         further = sum(name.startswith("v.deepstack.") and name.endswith(".fc2.weight") for name in header.shapes)
         if width not in widths or (kind == "qwen3vl_merger" and further != model.get("n_deepstack_layers", 0)):
             return "belongs to another model"
-        if model.architecture in ("glm4", "glm4moe") and not model.get(
-            "rope.dimension_sections"
-        ):  # llama.cpp would abort
+        # llama.cpp would abort.
+        if model.architecture in ("glm4", "glm4moe") and not model.get("rope.dimension_sections"):
             return "needs a newer conversion of the model, with M-RoPE"
         return ""
 

@@ -251,7 +251,7 @@ class SessionAdmission:
                 self._preempt(session)
 
     def _preempt_for_begun(self) -> bool:
-        """Preempt a younger session without output if it blocks one that has produced tokens. Returns whether it did."""
+        """Preempt a younger new session if it blocks one that has tokens or a resumed KV cache. Returns whether it did."""
         if not next(iter(self.waiting)).has_begun:
             return False
         first = self.waiting.next(self.running.values())

@@ -200,9 +200,8 @@ class Scheduler:
         """What the loop has to do now; None if there is nothing."""
         if restore := self._uncollected:
             self._uncollected = None
-            return self._number(
-                StepControl(restore=replace(restore, collects=True))
-            )  # before a step can end its session
+            # Collect the stages' reports before another step can end the session.
+            return self._number(StepControl(restore=replace(restore, collects=True)))
         if not self._admit():
             return self._issue(StepControl())
         if action := self._next_work():

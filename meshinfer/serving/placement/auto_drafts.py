@@ -72,7 +72,7 @@ class AutoDrafts:
     ) -> list[Plan]:
         """`plans` without draft models, after the first one with its own. So a refused lease costs only that.
 
-        Without an `request`, no runner loads a draft model, unless the setting was switched on.
+        Without a `request`, no runner loads a draft model, unless the setting was switched on.
         """
         plain, topology = list(map(_plain, plans)), with_memory_of(self._node.mesh.topology(), instance_id)
         card: ModelCard | None = None

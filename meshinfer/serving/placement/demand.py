@@ -206,9 +206,8 @@ class Demand:
         workload = Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)
         try:
             card = (await self._this_node.model_cards.get(placement.model_id)).card
-            if (
-                card.digest == placement.model_digest
-            ):  # waiting for a slot takes less time than an answer of a slow node
+            # Waiting for a slot takes less time than an answer of a slow node.
+            if card.digest == placement.model_digest:
                 used |= slow_nodes(self._this_node.mesh.topology(), card, placement).keys()
             constraints = replace(Constraints.like(placement), exclude=tuple(sorted(used))[:256])
             request = Place(placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1)

@@ -113,7 +113,7 @@ class Leasing:
             still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
             ahead_seconds: time limit for that.
             request: given if seats may load an automatic draft model.
-            drafts: whether draft models are allowed at all.
+            drafts: whether an automatic draft model is allowed at all.
             has_cut: whether the model has a cut from an earlier placement, which a draft model must not move.
 
         Raises:

@@ -370,9 +370,8 @@ def _failure_of(instance: Instance, called: Callable[[NodeId], str]) -> Meshinfe
     """The error for a request that waited for `instance`. `called` gives the name of a node."""
     what = f"{instance.placement.model_id} could not be loaded"
     node = called(instance.failed_node_id) if instance.failed_node_id else ""
-    if (
-        instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for
-    ):  # from disk: the lost node may return
+    # The failure of a disk failover is not final: the lost node may return.
+    if instance.error_code in LASTING_ERRORS and not instance.placement.stands_in_for:
         return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}", node=node)
     why = instance.error or "a node was lost meanwhile"
     facts = ErrorFacts(reason=instance.error_reason, node=node, summary=f"{what} on {node}" if node else what)

@@ -548,9 +548,8 @@ class SeatRunners:
         return {key: held.runner.pid for key, held in self._held.items() if not ROLES[key.first_role].is_expendable}
 
     async def _find(self, key: SeatKey) -> HeldRunner | None:
-        if (
-            key.first_role == "ahead"
-        ):  # no channel leads to such a seat, so this epoch names a runner for shared prefills
+        # No channel leads to such a seat, so this epoch names a runner for shared prefills.
+        if key.first_role == "ahead":
             loaded = [
                 each
                 for each in self._ledger.standbys().values()

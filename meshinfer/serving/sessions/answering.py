@@ -206,7 +206,7 @@ class Answering:
         return Begun(digest, self.attempts.least_tokens, self.attempts.log.instance) if digest else None
 
     async def _follow(self, begun: Begun, avoid: frozenset[NodeId]) -> Instance:
-        """The current epoch of the instance on which the response began, or its replacement."""
+        """The current epoch of the instance that this request used or chose last, or its replacement."""
         instance = await self._ready_instance(avoid, begun)
         if self.routing and self.request.prompt_ids:
             self.routing.assign(self._routed, instance)

@@ -24,7 +24,8 @@ class MlxLayerPrefill:
     """A sequence on the `layers` of `stage`."""
 
     def __init__(self, stage: MlxStage, layers: range) -> None:
-        self._stage, self._part = stage, stage.stage.part(layers.start, layers.stop)
+        model = stage.stage
+        self._stage, self._part = stage, model.part(layers.start, layers.stop)
         self._entry = as_entry(self._part.make_cache())
 
     def restore(self, blocks: Iterable[KvBlock]) -> None:

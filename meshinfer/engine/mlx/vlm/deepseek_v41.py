@@ -103,9 +103,8 @@ def _as_blocks(mask: mx.array, block_size: int, count: int) -> mx.array:
 
 def _as_mask(blocks: mx.array, block_size: int, positions: int) -> mx.array:
     count = -(-positions // block_size)
-    places = mx.where(
-        blocks < 0, count, mx.minimum(blocks, count)
-    )  # they come from another node, and MLX checks no index
+    # The blocks come from another node, and MLX checks no index.
+    places = mx.where(blocks < 0, count, mx.minimum(blocks, count))
     allowed = mx.put_along_axis(mx.zeros((*blocks.shape[:2], count + 1), mx.bool_), places, mx.array(True), axis=-1)
     return mx.repeat(allowed, block_size, axis=-1)[..., :positions]
 
