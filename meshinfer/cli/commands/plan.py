@@ -529,9 +529,8 @@ def explanation(answer: list[PreviewAnswer], nodes: Nodes) -> RenderableType:
 
 
 def _token(prediction: PredictionAnswer) -> str:
-    parts = ", ".join(
-        f"{name} {format_seconds(prediction[f'{name}_seconds'])}" for name in ("compute", "link", "overhead")
-    )
+    compute, link = format_seconds(prediction["compute_seconds"]), format_seconds(prediction["link_seconds"])
+    parts = f"compute {compute}, link {link}, overhead {format_seconds(prediction['overhead_seconds'])}"
     batches = prediction.get("micro_batches", 1)
     return (
         f"A token of one stream takes {format_seconds(prediction['tpot_seconds'])}: {parts}. "
