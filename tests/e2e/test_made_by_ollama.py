@@ -30,6 +30,8 @@ IN_CI = ("qwen35moe", "gemma3", "gemma4")
 PROMPT = "def wrap(text, width=12345):\n\n    return [line for line in text] # It's naïve!"
 TOLERANCE, NEAR_TIE = 0.1, 0.2
 """In log-probabilities. Both sides round activations and KV caches to 16 bits or fewer."""
+GEMMA2_TOLERANCE = 0.2
+"""Ollama 0.24 itself is up to 0.18 from transformers for this family. Both of our engines are within 0.001."""
 
 
 class OllamaOnFirst(OneMachine):
@@ -75,8 +77,9 @@ def compare(url: str, name: str, theirs: dict[str, Any]) -> None:
             break
     else:
         assert len(ours["logprobs"]) == len(theirs["logprobs"])
+    tolerance = GEMMA2_TOLERANCE if name.endswith("gemma2") else TOLERANCE
     # A near tie between two experts moves a single log-probability.
-    assert sum(not error < TOLERANCE for error in errors) <= 1, errors
+    assert sum(not error < tolerance for error in errors) <= 1, errors
     assert statistics.median(errors) < TOLERANCE, errors
 
 
