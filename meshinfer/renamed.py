@@ -732,8 +732,6 @@ RENAMED = {
     "api.client_keys:closed_to_clients": "retired.api:closed_to_clients",
     "api.images.parts:image_content": "retired.api:image_content",
     "models.sources.hub_gguf:describe_gguf": "retired.model_files:describe_gguf",
-    "system.files:descriptor_path": "retired.processes:descriptor_path",
-    "system.priority:lower_thread_priority": "retired.processes:lower_thread_priority",
     "pipeline.prefix_cache:shared_length": "caches.blocks:shared_length",
     "cli.load:Instance": "retired.cli:JsonObject",
     "cli.instances:Instance": "retired.cli:JsonObject",

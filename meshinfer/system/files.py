@@ -136,6 +136,11 @@ def open_without_links(path: Path) -> int:
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
 
 
+def descriptor_path(descriptor: int) -> Path:
+    """A path that opens the file of `descriptor`, even if that has no name."""
+    return Path(f"/dev/fd/{descriptor}")
+
+
 def redirect_descriptor(opened: Path, target: Path, *, besides: int | None = None) -> None:
     """Let the descriptor with which a library of this process reads `opened` read `target` instead. `besides` is our own.
 

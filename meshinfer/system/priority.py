@@ -21,6 +21,7 @@ _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 """Number of the system call, which Python does not offer."""
 _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
 """`struct sched_attr`: size, policy, flags, nice, priority, runtime, deadline, period."""
+_QOS_CLASS_UTILITY = 0x11
 _SLICE_NANOSECONDS = 100_000
 """The least that Linux grants. The usual slice has 3 ms, and a thread that wakes up may have to wait for its end, whatever the
 priorities are. During a transfer, that would delay each token several times."""
@@ -75,6 +76,15 @@ def lower_priority(nice: int, *, unless_adjustable: bool = False) -> None:
             os.nice(nice)
     elif not unless_adjustable:
         windows.set_low_priority(os.getpid(), nice > 0)
+
+
+def lower_thread_priority() -> None:
+    """Let the calling thread give way to the others. Not on Windows, where it would starve while it holds a lock."""
+    with suppress(OSError, AttributeError):
+        if sys.platform == "linux":
+            os.nice(10)  # there, each thread has a nice value of its own
+        elif sys.platform == "darwin":
+            ctypes.CDLL(None).pthread_set_qos_class_self_np(_QOS_CLASS_UTILITY, 0)
 
 
 def prefer_low_latency() -> None:

@@ -13,10 +13,8 @@ DEFINITION = re.compile(r"^(?:(class) )?([A-Z][a-z]\w*)\b(?=[(:\[]|(?:: \w+)? = 
 """A public class, or another name of a type."""
 SAME_MEANING = {
     "ChatBody": "the request for a chat, in OpenAI's and in Ollama's protocol",
-    "Instance": "for the command line, the JSON of an instance",
     "Mesh": "serving's protocol for the class in `mesh`",
     "OriginChannel": "serving's protocol for the class in `transport`",
-    "Placement": "for the command line, the JSON of a placement",
     "Watch": "serving's protocol for the class in `mesh`",
 }
 
