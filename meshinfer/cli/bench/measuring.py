@@ -35,7 +35,6 @@ WARM_UP_TOKENS = 8
 OWN_CARD_SECONDS = 2.5
 OTHER_CARDS_SECONDS = 6.5
 """Maximum age of the memory figures that an agent shows: its own, and those of other nodes."""
-_SEAT = ("node_id", "start", "end", "rank", "ranks")
 
 
 @dataclass
@@ -229,7 +228,8 @@ def predicted(agent: Agent, placement: PlacementAnswer, point: Point) -> tuple[d
 
 
 def _seats(placement: PlacementAnswer) -> list[tuple[Any, ...]]:
-    return [tuple(seat.get(key) for key in _SEAT) for seat in placement["seats"]]
+    """Without the order of a tensor group's ranks, which a new plan changes with each speed probe."""
+    return sorted((seat["start"], seat["end"], seat["node_id"]) for seat in placement["seats"])
 
 
 def predicted_figures(prediction: PredictionAnswer, point: Point) -> dict[str, float]:

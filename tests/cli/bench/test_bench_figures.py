@@ -1,8 +1,12 @@
 """`cli.bench`: figures computed from known token times, comparisons and sweeps."""
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
 from meshinfer.base.errors import BadInput
+from meshinfer.cli.bench import measuring
 from meshinfer.cli.bench.figures import figures_of, percentile, summarise
 from meshinfer.cli.bench.measuring import predicted_figures, seed_of
 from meshinfer.cli.bench.points import Point, parse_counts, sweep
@@ -100,3 +104,16 @@ def test_prediction_is_converted_to_the_measured_figures():
 
     assert (alone["prompt_tokens_per_second"], alone["served_tokens_per_second"]) == (50, 5)
     assert together == {"generated_tokens_per_second": 20, "served_tokens_per_second": 15, "itl_p50_seconds": 0.2}
+
+
+def test_a_tensor_group_has_a_prediction_in_any_order_of_its_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    def placement(*node_ids: str) -> Any:
+        seats = [{"node_id": each, "start": 0, "end": 4, "rank": rank} for rank, each in enumerate(node_ids)]
+        return {"model_id": "m", "context_tokens": 64, "strategy": "tensor", "channel": "libp2p", "seats": seats}
+
+    prediction = {"tokens_per_second": 4.0, "served_tokens_per_second": 3.0, "is_measured": True}
+    answer = {"previews": [{"placement": placement("b", "a"), "prediction": prediction}]}
+    monkeypatch.setattr(measuring, "get", lambda *_: answer)
+    agent: Any = SimpleNamespace(url="", api_key="")
+    assert measuring.predicted(agent, placement("a", "b"), Point(8, 4, 2))[0]["generated_tokens_per_second"] == 4.0
+    assert measuring.predicted(agent, placement("a", "c"), Point(8, 4, 2)) == ({}, False)
