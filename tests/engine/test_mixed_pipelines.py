@@ -24,7 +24,7 @@ from meshinfer.system.files import alias
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import PromptOutline, Sampling
-from meshinfer.wire.runner_control import StepsInFlight
+from meshinfer.wire.runner_control import Heartbeat, StepsInFlight
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, tiny_stored
 from tests.engine.test_conformance import PROMPT, PROMPTS, Model, Pipeline, Subject, sessions
@@ -179,6 +179,8 @@ def test_smollm2_answers_as_on_llama_cpp_alone(
                 origin.open(session(prompt, len(answer))) for prompt, answer in zip(prompts, answers, strict=True)
             ]
             assert [origin.ids(record) for record in records] == answers
+            # The origin can learn of the end before the first stage. A prompt this short would then be prefilled again.
+            pipeline.runners[0].wait_for(Heartbeat, lambda beat: beat.sessions == 0)
             again = origin.tokens(origin.open(session(prompts[1], 8)))
             assert ([token.token_id for token in again], again[0].cached_tokens) == (answers[1], len(prompts[1]) - 1)
         pipeline.replace(1, stored_smollm2, OTHER[engines[1]])
