@@ -12,13 +12,14 @@ All three answer in the same form, with the nodes that they concern.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired
 
 from pydantic import BaseModel, ConfigDict
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
+from meshinfer.api.admin.plan_schemas import documented_as
 from meshinfer.api.backend import Backend
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.routing import Endpoints, route
@@ -36,6 +37,12 @@ _MAX_BODY_BYTES = 4096
 _GONE = {"dead": "it was lost", "left": "it has left"}
 
 
+class _CachedModel(TypedDict):
+    model_id: str
+    size_bytes: int
+    used_at: float
+
+
 class NodeCache(TypedDict):
     """A node's own blocks and its replicas. A node of an earlier release has the state `unsupported`, and stores nothing."""
 
@@ -45,7 +52,7 @@ class NodeCache(TypedDict):
     size_bytes: int
     max_bytes: int
     max_age_seconds: float
-    models: list[CachedModel]
+    models: list[Annotated[_CachedModel, documented_as(CachedModel)]]
     freed_bytes: NotRequired[int]
 
 

@@ -13,7 +13,7 @@ from meshinfer.planning.reports.slow_nodes import NodeRemark
 from meshinfer.topology.placement import Placement
 
 
-def _documented_as(source: type) -> GetPydanticSchema:
+def documented_as(source: type) -> GetPydanticSchema:
     """Marks a TypedDict that has only the fields which the CLI reads. OpenAPI gets all of them, from the dataclass."""
     return GetPydanticSchema(lambda _, handler: handler.generate_schema(source))
 
@@ -87,10 +87,10 @@ class _Remark(TypedDict):
     needs_llama: NotRequired[bool]
 
 
-PlacementAnswer = Annotated[_Placement, _documented_as(Placement)]
-PredictionAnswer = Annotated[_Prediction, _documented_as(Prediction)]
-FailoverAnswer = Annotated[_Failover, _documented_as(Failover)]
-RemarkAnswer = Annotated[_Remark, _documented_as(NodeRemark)]
+PlacementAnswer = Annotated[_Placement, documented_as(Placement)]
+PredictionAnswer = Annotated[_Prediction, documented_as(Prediction)]
+FailoverAnswer = Annotated[_Failover, documented_as(Failover)]
+RemarkAnswer = Annotated[_Remark, documented_as(NodeRemark)]
 
 
 class SeatMemoryAnswer(TypedDict):

@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.system.host import host_name
 
 if TYPE_CHECKING:
-    from meshinfer.api.admin.cache import CacheAnswer
+    from meshinfer.api.admin.cache import CacheAnswer, NodeCache
     from meshinfer.caches.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -41,11 +41,8 @@ def cache_in_home(
     with closing(BlockStore(cache_directory(settings.home))) as blocks:
         privacy = CachePrivacy(blocks, settings.home, settings.cache_limits)
         change(privacy)
-        node: Any = {
-            "node_id": "",
-            "name": own_node_name(home),
-            **report_json(privacy.report(), has_cleared=has_cleared),
-        }
+        report = report_json(privacy.report(), has_cleared=has_cleared)
+    node = cast("NodeCache", {"node_id": "", "name": own_node_name(home), **report})
     return {"mesh_enabled": not privacy.rules.is_off, "nodes": [node], "unreached": [], "replicas": []}
 
 

@@ -22,7 +22,7 @@ _GOSSIP_SECONDS = 3.0
 """Nodes learn 1 to 2 s late that a response has ended. A command right after `meshinfer chat` should not fail because of that."""
 
 Wish = dict[str, Any]
-"""The body of POST /instance."""
+"""Fields of the body of POST /instance."""
 
 
 class Loader:
@@ -32,7 +32,7 @@ class Loader:
         """With `remembers`, the agent loads the model in the same way after a restart."""
         self._agent, self._model, self._remembers = (url, api_key), model, remembers
 
-    def best_encoding(self, wish: dict[str, Any]) -> str:
+    def best_encoding(self, wish: Wish) -> str:
         """The encoding of activations that the planner would choose now."""
         params = given(
             **{**wish, "replace": bool(instances_of(*self._agent, self._model)) or None, "activations": "auto"}
@@ -136,12 +136,12 @@ def has_format(placement: PlacementAnswer, kv_cache: str | None) -> bool:
     return kv_cache in {None, "auto", placement.get("kv_cache")} or placement.get("embedder", False)
 
 
-def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> dict[str, Any]:
+def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> Wish:
     """The fields of a request for these options. Empty without them, since agents of earlier releases lack the fields."""
     return given(engine=None if engine == "auto" else engine, experts_on_disk=experts_on_disk or None)
 
 
-def has_engine(placement: PlacementAnswer, wishes: dict[str, Any]) -> bool:
+def has_engine(placement: PlacementAnswer, wishes: Wish) -> bool:
     """Whether a placement follows these `engine_wishes`, also in its later epochs."""
     has_disk = "experts_on_disk" not in wishes or placement.get("allows_disk_experts", False)
     return has_disk and wishes.get("engine") in {None, placement.get("forced_engine")}
@@ -156,7 +156,7 @@ def kv_cache_note(placement: PlacementAnswer, kv_cache: str | None) -> str:
     return ""
 
 
-def _met_by(wish: dict[str, Any], running: PlacementAnswer) -> dict[str, Any]:
+def _met_by(wish: Wish, running: PlacementAnswer) -> Wish:
     """`wish`, completed so that the agent returns the running placement instead of adding one."""
     if "placement" in wish:
         return wish

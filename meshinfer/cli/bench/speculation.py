@@ -25,6 +25,8 @@ from meshinfer.cli.output.terminal import Table, printable
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.plan_schemas import PlacementAnswer
+    from meshinfer.api.admin.schemas import SpeculationAnswer
+    from meshinfer.cli.output.speculation import SpeculatingInstance
 
 _WARM_UP_TOKENS = 32
 """Enough for some speculative steps, whose shapes need kernels of their own."""
@@ -49,7 +51,7 @@ class PromptComparison:
 class SpeculationRun:
     model_id: str
     placement: PlacementAnswer
-    speculation: dict[str, Any] | None
+    speculation: SpeculationAnswer | None
     """As in `GET /instance` after the last round, so its counts include earlier requests."""
     repeats: int
     prompts: tuple[PromptComparison, ...]
@@ -142,8 +144,10 @@ def speculation_shown(run: SpeculationRun) -> RenderableType:
             f"{each.accepted / each.proposed:.0%} of {each.proposed}" if each.proposed else "no drafts",
             "equal" if each.texts_equal else Text("differs", style="yellow"),
         )
-    instance: Any = {"placement": run.placement, "speculation": run.speculation}
-    notes = [f"Drafts: {drafts_text(instance)}.", drafts_advice(instance)] if run.speculation else []
+    notes: list[str] = []
+    if run.speculation:
+        instance: SpeculatingInstance = {"placement": run.placement, "speculation": run.speculation}
+        notes += [f"Drafts: {drafts_text(instance)}.", drafts_advice(instance)]
     if not all(each.texts_equal for each in run.prompts):
         notes.append("Texts differ when rounding decides between two almost equally likely tokens.")
     rounds = f"median of {run.repeats} rounds" if run.repeats > 1 else "one round"

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlencode
 
 import typer
@@ -28,7 +28,7 @@ from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.transport.home_lock import agent_runs
 
 if TYPE_CHECKING:
-    from meshinfer.api.admin.cache import CacheAnswer
+    from meshinfer.api.admin.cache import CacheAnswer, NodeCache
     from meshinfer.caches.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -191,7 +191,7 @@ def _cached_model(target: _Target, name: str) -> str:
     """Resolve `name` against the models of the mesh and of its caches."""
     from meshinfer.cli.agents.model_choice import meant_among
 
-    answer: Any = get(target.url, target.api_key, "/cache") if target.url else cache_in_home(target.home)
+    answer = get(target.url, target.api_key, "/cache") if target.url else cache_in_home(target.home)
     known = {each["model_id"] for node in answer["nodes"] for each in node["models"]}
     names = mesh_names(target.url, target.api_key, known) if target.url else home_names(target.home, "", known)
     model_id = meant_among(name, names).model_id
@@ -200,7 +200,7 @@ def _cached_model(target: _Target, name: str) -> str:
     return model_id
 
 
-def nodes_table(nodes: list[Any], now: float) -> Table:
+def nodes_table(nodes: list[NodeCache], now: float) -> Table:
     """A row for each node, and below it one for each of its models."""
     table = Table("NODE", "CACHE", "SIZE", "LIMIT", "LAST USE", right=("SIZE", "LIMIT"))
     for node in nodes:

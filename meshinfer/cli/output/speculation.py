@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from meshinfer.cli.output.terminal import printable
 from meshinfer.models.catalogue import companion_of, held_as, pull_for_drafts
@@ -12,7 +12,15 @@ from meshinfer.topology.speculation import NO_ROLLBACK, NOT_FASTER, NOT_LOADED, 
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.plan_schemas import PlacementAnswer
-    from meshinfer.api.admin.schemas import InstanceAnswer
+    from meshinfer.api.admin.schemas import SpeculationAnswer
+
+    class SpeculatingInstance(TypedDict):
+        """The fields of an instance that these texts read."""
+
+        placement: PlacementAnswer
+        speculation: NotRequired[SpeculationAnswer]
+        from_disk: NotRequired[bool]
+
 
 _OBSTACLES = {
     SWITCHED_OFF: "a node has the setting speculative_decoding off",
@@ -23,7 +31,7 @@ _OBSTACLES = {
 }
 
 
-def drafts_text(instance: InstanceAnswer) -> str:
+def drafts_text(instance: SpeculatingInstance) -> str:
     """Each source of draft tokens with its acceptance rate, and why one is missing. Empty if the agent does not say."""
     if not (report := instance.get("speculation")):
         return ""
@@ -42,7 +50,7 @@ def drafts_text(instance: InstanceAnswer) -> str:
     return printable(f"{both}; {why}" if why else both)
 
 
-def drafts_advice(instance: InstanceAnswer, held: Collection[str] | None = None) -> str:
+def drafts_advice(instance: SpeculatingInstance, held: Collection[str] | None = None) -> str:
     """What would add a missing source of draft tokens, if the mesh has the `held` models. Empty if there is nothing to do."""
     if not (report := instance.get("speculation")):
         return ""
