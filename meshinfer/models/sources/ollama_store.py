@@ -10,6 +10,7 @@ again, so its name identifies it, not its path.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from collections.abc import Iterator
@@ -189,7 +190,8 @@ def _is_understood(root: Path) -> bool:
     known = [file for file in files if file.parents[3] in trees and read_ollama_manifest(file)]
     if len(known) == len(files) and all(path.name in (*_TREES, "blobs") for path in entries):
         return True
-    used = {file.resolve().name for file in known}
+    # Where links are not allowed, as on Windows, a manifest is a copy of its blob.
+    used = {f"sha256-{hashlib.sha256(file.read_bytes()).hexdigest()}" for file in known}
     for top in filter(None, (_decoded(file, _Manifest) for file in known)):
         listed = [*(top.manifests or ()), *_entries(top, root)]
         parts = [*listed, *(layer for each in listed for layer in (*(each.layers or ()), each.config) if layer)]

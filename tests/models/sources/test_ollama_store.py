@@ -110,8 +110,13 @@ def test_a_store_that_cannot_be_read_counts_as_unchanged(user: Path, store: Mode
     assert source_now(followed(store)) == followed(store)
 
 
-def test_a_removal_counts_beside_unknown_files_once_the_blobs_are_gone(user: Path, store: ModelStore) -> None:
-    in_second_tree(in_ollama(user, model=GGUF + b"\2"), name="ollama.com/library/other/latest")
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_removal_counts_beside_unknown_files_once_the_blobs_are_gone(
+    user: Path, store: ModelStore, is_copy: bool
+) -> None:
+    other = in_second_tree(in_ollama(user, model=GGUF + b"\2"), name="ollama.com/library/other/latest")
+    if is_copy:
+        Path(shutil.copy(other, user / "copy")).replace(other)
     manifest = in_ollama(user)
     get(store, POCKET, check_for_update=False)
     (manifest.parents[4] / "notes.txt").touch()
