@@ -34,10 +34,12 @@ _RECIPES = Path(__file__).with_name("tiny_checkpoints.py")
 
 def ollama_command() -> Path:
     """Ollama's program. Skips the test where it cannot be installed."""
+    if sys.platform != "linux":  # Wine shares the assets, and would find the program for Linux
+        pytest.skip("it needs Linux and micromamba")
     prefix = _ASSETS / f"ollama-{_OLLAMA_VERSION}"
     with FileLock(_ASSETS / "ollama.lock"):
         if not (prefix / "installed").exists():
-            if sys.platform != "linux" or not shutil.which("micromamba"):
+            if not shutil.which("micromamba"):
                 pytest.skip("it needs Linux and micromamba")
             shutil.rmtree(prefix, ignore_errors=True)
             options = ("--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix", prefix)
