@@ -84,6 +84,8 @@ def goodput(
 
     async def main() -> None:
         cluster = Cluster(rng, memory_bytes=NODE_BYTES, speed=SPEED)
+        # There is no discovery. If all addresses changed, a node whose seed dies at once would stay alone.
+        cluster.keeps_addresses = True
         async with cluster.running(nodes):
             await _Churn(cluster, rng, mean_life_seconds, found).play(clients)
 

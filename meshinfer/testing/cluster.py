@@ -151,6 +151,8 @@ class Cluster:
         self.model = model or model_card(layer_bytes=(8 * MIB,) * 8)
         self.models = {card.model_id: card for card in (self.model, *others)}
         self.fabric.recurrent_models = {card.model_id for card in self.models.values() if card.needs_snapshots}
+        self.keeps_addresses = False
+        """Whether every restarted node has its earlier address."""
         self.nodes: list[SimNode] = []
         """All nodes in the order of their start, including killed ones."""
         self._rng = rng
@@ -185,7 +187,8 @@ class Cluster:
         home.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240 - a simulation may block
         dialable = [node for node in self.live() if self.network.accepts(node.node_id)]
         # Nodes behind firewalls must find it themselves. There is no discovery here, so it keeps its address.
-        earlier = [node for node in self.nodes if node.name == name] if self.live() and not dialable else []
+        keeps_address = self.keeps_addresses or (self.live() and not dialable)
+        earlier = [node for node in self.nodes if node.name == name] if keeps_address else []
         transport = self.network.add(name, earlier[-1].transport.addresses() if earlier else ())
         others = dialable or self.nodes
         seeds = others[0].transport.addresses() if others else ()
