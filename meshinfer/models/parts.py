@@ -373,15 +373,19 @@ class PartStore:
 
     def find(self, model_id: ModelId, digest: str = "") -> ModelPart | None:
         """The stored part of a model; with an empty digest, of its newest version."""
-        found = (part for part in self.all() if part.info.card.model_id == model_id)
+        # Not `all`: the event loop asks once for each model of the mesh.
+        found = (part for part in self._read_all(self.directories_of(model_id)) if part.info.card.model_id == model_id)
         fitting = (part for part in found if digest in {"", part.info.card.digest})
         return max(fitting, key=lambda part: part.info.pulled_at_ms, default=None)
 
     def all(self) -> tuple[ModelPart, ...]:
         """All readable parts, those used last first."""
-        own = (path for path in paths_like(self.root, "*/index") if _gpu_of(path.parent) == self._gpu)
-        found = sorted(own, key=_last_use, reverse=True)
-        return tuple(part for path in found if (part := self._read(path.parent)) is not None)
+        return self._read_all(paths_like(self.root, "*@*"))
+
+    def _read_all(self, roots: Iterable[Path]) -> tuple[ModelPart, ...]:
+        own = (root for root in roots if _gpu_of(root) == self._gpu)
+        found = sorted(own, key=lambda root: _last_use(root / "index"), reverse=True)
+        return tuple(part for root in found if (part := self._read(root)) is not None)
 
     def announced_parts(self) -> tuple[HeldPart, ...]:
         """What this node announces. Parts without a complete layer are left out."""

@@ -207,6 +207,22 @@ def test_a_disk_without_holes_needs_no_further_room_for_pieces(
     assert part.disk_bytes(part.index.pieces) == 0
 
 
+def test_finding_a_part_touches_no_part_of_another_model(
+    store: ModelStore, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """File access is slow on Windows, and the event loop looks up every model of the mesh."""
+    stored = PartStore(store.root)
+    for model_id in (TINY, ModelId(f"{TINY}2")):
+        get(store, source, model_id)
+        whole = store.with_index(model_id)
+        stored.begin(whole.info, whole.index)
+    touched: list[Path] = []
+    monkeypatch.setattr(parts, "_last_use", lambda path: touched.append(path.parent) or 1.0)
+    found = stored.find(TINY)
+    assert found.info.card.model_id == TINY
+    assert set(touched) == {found.root}
+
+
 def test_remains_of_a_part_are_deleted_on_request_and_for_room(store: ModelStore) -> None:
     remains = store.root / ".parts" / "owner--tiny@0123456789abcdef"
     files.write_atomically(remains / "files" / WEIGHTS, b"x")
