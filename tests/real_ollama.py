@@ -34,8 +34,8 @@ _RECIPES = Path(__file__).with_name("tiny_checkpoints.py")
 
 def ollama_command() -> Path:
     """Ollama's program. Skips the test where it cannot be installed."""
-    if sys.platform != "linux":  # Wine shares the assets, and would find the program for Linux
-        pytest.skip("it needs Linux and micromamba")
+    if sys.platform != "linux":  # Wine shares the cached assets, and would start the Linux build
+        pytest.skip("the tests install Ollama only for Linux")
     prefix = _ASSETS / f"ollama-{_OLLAMA_VERSION}"
     with FileLock(_ASSETS / "ollama.lock"):
         if not (prefix / "installed").exists():

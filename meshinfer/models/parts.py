@@ -373,7 +373,7 @@ class PartStore:
 
     def find(self, model_id: ModelId, digest: str = "") -> ModelPart | None:
         """The stored part of a model; with an empty digest, of its newest version."""
-        # Not `all`: the event loop asks once for each model of the mesh.
+        # The event loop calls this for every model of the mesh, so it must not touch the parts of other models.
         found = (part for part in self._read_all(self.directories_of(model_id)) if part.info.card.model_id == model_id)
         fitting = (part for part in found if digest in {"", part.info.card.digest})
         return max(fitting, key=lambda part: part.info.pulled_at_ms, default=None)

@@ -84,7 +84,7 @@ def goodput(
 
     async def main() -> None:
         cluster = Cluster(rng, memory_bytes=NODE_BYTES, speed=SPEED)
-        # There is no discovery. If all addresses changed, a node whose seed dies at once would stay alone.
+        # Simulated nodes have no discovery. With a stale address book and a dead seed, a node would stay isolated.
         cluster.keeps_addresses = True
         async with cluster.running(nodes):
             await _Churn(cluster, rng, mean_life_seconds, found).play(clients)
