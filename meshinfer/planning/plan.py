@@ -124,6 +124,8 @@ class Refusal:
     """The sentences of `explanation` that say what to do. Set together with `summary`."""
     fits_from_disk: bool = False
     """Whether the model could be placed with experts on the disk, if need be after installing llama.cpp."""
+    missing_extra: Annotated[str, sized(0, 64)] = ""
+    """The extra that a node lacks for this candidate, such as `llama`. Empty if there is none."""
 
     @property
     def reason(self) -> str:

@@ -379,8 +379,10 @@ def _without_plans(problem: Problem, left_out: Sequence[Refusal], too_small: Seq
     else:
         why = mesh_too_small(problem)
     # Append the advice on engines to the first refusal, because an error shows only that refusal.
-    advice = " ".join(each.explanation for each in left_out if each.constraint == "engine")
-    return with_advice(Preview((), (why, *left_out, *too_small)), advice)
+    of_engines = [each for each in left_out if each.constraint == "engine"]
+    advice = " ".join(each.explanation for each in of_engines)
+    extra = next((each.missing_extra for each in of_engines if each.missing_extra), "")
+    return with_advice(Preview((), (why, *left_out, *too_small)), advice, missing_extra=extra)
 
 
 def _not_compared(problem: Problem, *, has_groups: bool) -> Iterator[Refusal]:

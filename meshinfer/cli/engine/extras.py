@@ -59,8 +59,7 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
 
 
 def _advises(error: MeshinferError, command: str) -> bool:
-    # Search the error's text if its `command` field is empty. Agents of earlier releases do not set the field, and
-    # neither do refusals for a missing engine.
+    # Releases up to 0.6.0 leave `command` empty in a planner's refusal, so only their text names the remedy.
     return error.command.startswith(command) if error.command else f"`{command}" in str(error)
 
 

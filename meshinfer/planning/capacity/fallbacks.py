@@ -157,7 +157,9 @@ def _choose_encoder(query: PlanQuery, search: Search) -> Preview:
     without = replace(query, card=with_vision(card, wanted=False))
     current = [node for node in query.allowed_nodes if node.reads_images] or query.allowed_nodes
     if why := vision.why_impossible(query.topology, card, current, current, (engine,) if engine else ()):
-        return preview_texts.refused("build", why) if workload.images else vision.for_text_only(search(without), why)
+        if workload.images:
+            return preview_texts.refused("build", why, missing_extra=vision.missing_extra(card, current))
+        return vision.for_text_only(search(without), why)
     seeing = search(replace(query, card=with_vision(card, wanted=True)))
     if workload.images or (runs_already and seeing.plans):
         return seeing

@@ -55,6 +55,11 @@ def is_worth_it(with_encoder: Plan, without: Plan, workload: Workload) -> bool:
     return not (has_more_nodes or worth_moving(with_encoder.objective_seconds - images, without.objective_seconds))
 
 
+def missing_extra(card: ModelCard, first: Sequence[NodeCard]) -> str:
+    """The vision encoder's extra if no candidate for the first stage has it, otherwise an empty string."""
+    return card.vision.extra if card.vision and first and not any(can_encode(node, card) for node in first) else ""
+
+
 def why_impossible(
     topology: Topology, card: ModelCard, nodes: Sequence[NodeCard], first: Sequence[NodeCard], engines: Sequence[str]
 ) -> str:
@@ -68,8 +73,8 @@ def why_impossible(
         return f"{card.model_id} reads images only with {engine_title(card.vision.engine)}. Load it without --engine."
     if outdated := [node for node in nodes if not node.reads_images]:
         return are_outdated(topology, outdated)
-    if first and not any(can_encode(node, card) for node in first):
-        extra, node = card.vision.extra, topology.called(max(first, key=lambda each: each.memory_usable_bytes).node_id)
+    if extra := missing_extra(card, first):
+        node = topology.called(max(first, key=lambda each: each.memory_usable_bytes).node_id)
         return f"Images need the extra {extra} on the first node. Run `meshinfer extras install {extra}` on {node}."
     return ""
 

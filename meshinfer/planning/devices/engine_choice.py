@@ -135,16 +135,21 @@ def with_disk_advice(
         for node in staying
     ]
     if lacking and constraints.engine != DEFAULT_ENGINE and fits_on(installed):
-        return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking), fits_from_disk=True)
+        advice = engine_texts.disk_needs_llama(topology, lacking)
+        return with_advice(refused, advice, fits_from_disk=True, missing_extra=LLAMA_ENGINE)
     return refused
 
 
-def with_advice(refused: Preview, advice: str, *, fits_from_disk: bool = False) -> Preview:
+def with_advice(refused: Preview, advice: str, *, fits_from_disk: bool = False, missing_extra: str = "") -> Preview:
     """Return the preview with `advice` appended to its first refusal."""
     first, *rest = refused.refusals
     text = f"{first.explanation[: 2047 - len(advice)]} {advice}" if advice else first.explanation
     remedy = f"{first.remedy} {advice}".strip()[:1024] if first.remedy else ""
     first = replace(
-        first, explanation=text[:2048], remedy=remedy, fits_from_disk=fits_from_disk or first.fits_from_disk
+        first,
+        explanation=text[:2048],
+        remedy=remedy,
+        fits_from_disk=fits_from_disk or first.fits_from_disk,
+        missing_extra=first.missing_extra or missing_extra,
     )
     return replace(refused, refusals=(first, *rest))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import HYBRID_MLX, ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
@@ -56,6 +57,11 @@ def offers(node: NodeCard, engine: str) -> bool:
     the RAM.
     """
     return engine in node.engines and (engine != LLAMA_ENGINE or bool(node.devices) or not node.has_discrete_gpu)
+
+
+def lacking_llama(nodes: Sequence[NodeCard], engines: Engines) -> list[NodeId]:
+    """The nodes on which installing llama.cpp would add one of `engines`."""
+    return [node.node_id for node in nodes if engines != MLX_ALONE and LLAMA_ENGINE not in node.extras]
 
 
 def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engines:

@@ -9,7 +9,15 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_rate
 from meshinfer.planning.capacity.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
 from meshinfer.planning.costs.stage_speeds import layer_runs
-from meshinfer.planning.devices.engines import BOTH, IDEFICS_TYPES, MLX_ALONE, Engines, cut_points, engines_of
+from meshinfer.planning.devices.engines import (
+    BOTH,
+    IDEFICS_TYPES,
+    MLX_ALONE,
+    Engines,
+    cut_points,
+    engines_of,
+    lacking_llama,
+)
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.reports.plan_texts import takes
@@ -78,7 +86,7 @@ def beyond_llama(card: ModelCard, concurrency: int, strategy: str, channel: str)
 def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> str:
     """Explain that `nodes` offer none of the `engines`, and how to fix that."""
     engine = DEFAULT_ENGINE if engines == MLX_ALONE else LLAMA_ENGINE
-    lacking = [node.node_id for node in nodes if engine == LLAMA_ENGINE and LLAMA_ENGINE not in node.extras]
+    lacking = lacking_llama(nodes, engines)
     others = [node.node_id for node in nodes if node.node_id not in lacking]
     sentences: list[str] = []
     if lacking:

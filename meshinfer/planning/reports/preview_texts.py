@@ -31,6 +31,8 @@ def refusal(
     nodes: Iterable[NodeId] = (),
     memory: Sequence[SeatMemory] = (),
     placement: Placement | None = None,
+    *,
+    missing_extra: str = "",
 ) -> Refusal:
     """Build a `Refusal`, truncating each field to its maximum length.
 
@@ -43,12 +45,13 @@ def refusal(
         constraint=constraint,
         explanation=clip(explanation, 2048),
         memory=tuple(memory)[:256],
+        missing_extra=missing_extra,
     )
 
 
-def refused(constraint: str, explanation: str) -> Preview:
+def refused(constraint: str, explanation: str, *, missing_extra: str = "") -> Preview:
     """A preview that has only this refusal."""
-    return Preview((), (refusal(constraint, explanation),))
+    return Preview((), (refusal(constraint, explanation, missing_extra=missing_extra),))
 
 
 def with_summary(refused: Refusal, summary: str, remedy: str) -> Refusal:

@@ -23,7 +23,16 @@ from meshinfer.planning.costs.measured import link_rates, node_rates
 from meshinfer.planning.costs.stage_speeds import llama_stage, mlx_runs
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.devices.disk_experts import as_if_resident, lacking_memory, with_experts_on_disk
-from meshinfer.planning.devices.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, knows_layers, offers
+from meshinfer.planning.devices.engines import (
+    BOTH,
+    MLX_ALONE,
+    Engines,
+    can_read,
+    engines_of,
+    knows_layers,
+    lacking_llama,
+    offers,
+)
 from meshinfer.planning.devices.expert_cache import cache_settings, cache_sizes, with_cache_sizes, with_expert_caches
 from meshinfer.planning.files.disk_limits import lacking_space
 from meshinfer.planning.files.stored_layers import holds, missing_layers
@@ -111,7 +120,7 @@ def validate_placement(
     if placement.vision or needs_images:
         why = _why_no_encoder(placement, topology, card)
         if why and needs_images:
-            return refuse(*why)
+            return replace(refuse(*why), missing_extra=vision.missing_extra(card, nodes[:1]))
         placement = replace(placement, vision=not why)
     placement = trimmed(card, placement, nodes, prefill_chunk_tokens)
     if needs_images and not placement.vision:
@@ -164,28 +173,19 @@ def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: S
 
     current = [node for node in nodes if is_current(node)]
     offering = {node.node_id for node in current if any(offers(node, engine) for engine in engines)}
-    reasons: list[tuple[str, Callable[[Sequence[NodeCard]], str], list[NodeCard]]] = [
-        (
-            "engine",
-            partial(engine_texts.without_engines, topology, card, engines),
-            [node for node in current if node.node_id not in offering],
-        ),
-        (
-            "build",
-            partial(preview_texts.without_extra, topology, card),
-            [node for node in current if node.node_id in offering and not card.runs_with(node.extras)],
-        ),
-        (
-            "engine",
-            partial(engine_texts.cannot_read, topology, card),
-            [node for node in nodes if not is_current(node)],
-        ),
-    ]
-    return [
-        preview_texts.refusal(constraint, why(unfit), [node.node_id for node in unfit])
-        for constraint, why, unfit in reasons
-        if unfit
-    ]
+    refusals: list[Refusal] = []
+
+    def refuse(constraint: str, why: str, unfit: Sequence[NodeCard], extra: str = "") -> None:
+        refusals.append(preview_texts.refusal(constraint, why, [node.node_id for node in unfit], missing_extra=extra))
+
+    if unfit := [node for node in current if node.node_id not in offering]:
+        extra = LLAMA_ENGINE if lacking_llama(unfit, engines) else ""
+        refuse("engine", engine_texts.without_engines(topology, card, engines, unfit), unfit, extra)
+    if unfit := [node for node in current if node.node_id in offering and not card.runs_with(node.extras)]:
+        refuse("build", preview_texts.without_extra(topology, card, unfit), unfit, card.extra)
+    if unfit := [node for node in nodes if not is_current(node)]:
+        refuse("engine", engine_texts.cannot_read(topology, card, unfit), unfit)
+    return refusals
 
 
 def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> Refusal | None:

@@ -34,6 +34,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.models.disk import free_for_models
+from meshinfer.models.formats.extras import install_command
 from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.manifest import has_code
 from meshinfer.models.pieces import PieceIndex
@@ -280,6 +281,8 @@ class Spreading:
             if preview.refusals:
                 first = preview.refusals[0]
                 why, facts = first.explanation, ErrorFacts(reason=first.reason, summary=first.summary)
+                if first.missing_extra:
+                    facts["command"] = install_command(first.missing_extra)
         raise NoRoom(
             f"this mesh cannot run {model_id}: {why}",
             do=f"see `meshinfer plan {model_id}`; for a shorter context, start this node with `meshinfer up --context`",

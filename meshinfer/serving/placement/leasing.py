@@ -18,6 +18,7 @@ import trio
 
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.models.formats.extras import install_command
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
@@ -62,15 +63,15 @@ def refusal_error(refusal: Refusal | None, silent_names: str = "", kind: type[No
         if refusal and refusal.constraint == "engine"
         else "`meshinfer plan MODEL --verbose` shows every candidate with its numbers"
     )
+    command = install_command(refusal.missing_extra) if refusal and refusal.missing_extra else ""
     if silent_names:
         what = f"{why.removesuffix('.')}. Left out, since they do not answer: {silent_names}"
-        return kind(
-            what, do=do, reason="node_away", node=silent_names, summary=f"there is no response from {silent_names}"
-        )
+        summary = f"there is no response from {silent_names}"
+        return kind(what, do=do, reason="node_away", node=silent_names, summary=summary, command=command)
     if refusal and refusal.summary:
         what, remedy = str(kind(why, do=do)), refusal.remedy.removesuffix(".")
-        return kind(what, do=remedy, reason=refusal.reason, summary=refusal.summary)
-    return kind(why, do=do, reason=refusal.reason if refusal else "no_plan")
+        return kind(what, do=remedy, reason=refusal.reason, summary=refusal.summary, command=command)
+    return kind(why, do=do, reason=refusal.reason if refusal else "no_plan", command=command)
 
 
 class Leasing:

@@ -29,6 +29,7 @@ from meshinfer.planning.problem import Problem
 from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.placement.leasing import refusal_error
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
@@ -166,6 +167,16 @@ def test_a_model_that_cannot_be_split_runs_whole_and_the_texts_say_why():
         whole(LARGE), MAC, PC
     )
     assert refusal(whole(SMALL), MAC, PC, layers=(("pc", 1),)).endswith("share a cache. Leave out --layers.")
+
+
+def test_the_error_for_a_missing_extra_has_the_command_that_installs_it():
+    def command(card: ModelCard, *nodes: NodeCard, **constraints: Any) -> str:
+        return refusal_error(preview(card, *nodes, **constraints).refusals[0]).command
+
+    assert command(HUGE, without_extra(MAC), without_extra(PC)) == "meshinfer engine install"
+    assert command(MEDIUM, MAC, without_extra(PC), engine="llama") == "meshinfer engine install"
+    assert command(model_card(extra="vlm"), MAC) == "meshinfer extras install vlm"
+    assert command(HUGE, PC, engine="mlx") == ""
 
 
 def test_impossible_wishes_get_one_sentence_with_the_remedy():
