@@ -7,6 +7,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,15 @@ from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.drafting.mtp_layers import open_head
 from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.vlm.loading import import_for
+from meshinfer.models.formats.filenames import MANIFEST
+from meshinfer.models.manifest import encode_manifest
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.pull import pull
+from meshinfer.models.renewal import renew_all
+from meshinfer.models.store import ModelStore
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.planning.model_card import with_draft
+from tests.engine.mlx.mtp_kit import add_tokenizer
 from tests.engine.mlx.vlm_models import write_model
 from tests.engine.test_conformance import PROMPT, SUBJECTS, Model, Pipeline
 from tests.pipeline.draft_kit import fix_draft_length
@@ -92,3 +100,17 @@ def test_a_separate_head_equals_the_embedded_one_and_earlier_releases_place_neit
     heads: list[Any] = [open_head(tmp_path / name) for name in ("model", "head")]
     embedded, separate = (each(*inputs, each.make_cache()) for each in heads)
     assert mx.array_equal(embedded, separate)
+
+
+def test_a_model_that_0_6_0_stored_gets_its_head_once(tmp_path: Path):
+    write_with_head(tmp_path / "model", tmp_path / "head", 4)
+    store = ModelStore(tmp_path / "store")
+    card = pull(str(add_tokenizer(tmp_path / "model")), store, lambda _: None).card
+    manifest = store.manifest(card.model_id)
+    assert manifest is not None
+    assert card.extended_mtp is not None
+    info = replace(manifest.info, card=replace(card, extended_mtp=None))
+    old = replace(manifest, info=info, made_by="meshinfer 0.6.0")
+    (store.path(card.model_id) / MANIFEST).write_bytes(encode_manifest(old))
+    assert [renew_all(store, ProgressObserver()) for _ in range(2)] == [(card.model_id,), ()]
+    assert store.manifest(card.model_id) == manifest
