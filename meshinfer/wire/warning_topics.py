@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import StrEnum
+from typing import Any
 
 from meshinfer.system.network.local_network import BLOCKED, NO_PATH, REFUSED
 from meshinfer.wire.roster import REMOVED
@@ -21,8 +23,8 @@ class WarningTopic(StrEnum):
 
 NETWORK_TOPICS = (WarningTopic.LAN_ACCESS, WarningTopic.FIREWALL, WarningTopic.NO_PATH)
 """Warnings that explain why a node reaches no other."""
-_TOPICS_BY_PHRASE = {
-    "the agent is reachable, its runner is not": WarningTopic.BLOCKED_RUNNER,
+_BLOCKED_RUNNER = ": the agent is reachable, its runner is not"
+_TOPICS_BY_PREFIX = {
     REFUSED: WarningTopic.LAN_ACCESS,
     BLOCKED: WarningTopic.FIREWALL,
     NO_PATH: WarningTopic.NO_PATH,
@@ -32,4 +34,13 @@ _TOPICS_BY_PHRASE = {
 
 def warning_topic(text: str | None, topic: str | None) -> str:
     """The topic of a warning, or an empty string. Releases up to 0.6.0 send no `topic`, so their text identifies it."""
-    return topic or next((each for phrase, each in _TOPICS_BY_PHRASE.items() if text and phrase in text), "")
+    if topic or not text:
+        return topic or ""
+    if _BLOCKED_RUNNER in text:  # this warning begins with the node's name
+        return WarningTopic.BLOCKED_RUNNER
+    return next((each for prefix, each in _TOPICS_BY_PREFIX.items() if text.startswith(prefix)), "")
+
+
+def topic_of_node(node: Mapping[str, Any]) -> str:
+    """The topic of the warning on a node's card, as the HTTP API returns it."""
+    return warning_topic(node.get("warning"), node.get("warning_topic"))

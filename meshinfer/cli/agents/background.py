@@ -108,14 +108,13 @@ def _has_lost_the_lan(home: Path, url: str) -> bool:
 
 def lan_refusal(url: str, api_key: str) -> str:
     """The agent's warning that the system denies it local network access; empty if there is none or it does not respond."""
-    from meshinfer.wire.warning_topics import WarningTopic, warning_topic
+    from meshinfer.wire.warning_topics import WarningTopic, topic_of_node
 
     try:
         own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
     except MeshinferError:
         return ""
-    warning: str = own.get("warning", "")
-    return printable(warning) if warning_topic(warning, own.get("warning_topic")) == WarningTopic.LAN_ACCESS else ""
+    return printable(own["warning"]) if topic_of_node(own) == WarningTopic.LAN_ACCESS else ""
 
 
 def runs_in_background(home: Path) -> bool:

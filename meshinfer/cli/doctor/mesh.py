@@ -10,7 +10,7 @@ from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.output.mesh_texts import SAME_VERSION, name_of, removal, round_trip, version_text, without_cpu_name
 from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import allow_runners
-from meshinfer.wire.warning_topics import NETWORK_TOPICS, WarningTopic, warning_topic
+from meshinfer.wire.warning_topics import NETWORK_TOPICS, WarningTopic, topic_of_node, warning_topic
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.schemas import Nodes
@@ -35,7 +35,7 @@ def findings(
     here, now, sections = state["node_id"], state["time"], state["changed"]
     nodes: Nodes = sections["nodes"]
     # This node was removed from the mesh, so do not report its peers as unreachable.
-    if _topic(nodes.get(here, {})) == WarningTopic.REMOVED:
+    if topic_of_node(nodes.get(here, {})) == WarningTopic.REMOVED:
         return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
     found = [_agent(here, nodes, installed)]
     # Skip the advice for a lone node if absent members or interruptions already explain why it is alone.
@@ -58,7 +58,7 @@ def findings(
         _warning(node, is_alone=len(nodes) == 1)
         for node_id, node in nodes.items()
         if node.get("warning")
-        and not (has_checked_firewall and node_id == here and _topic(node) == WarningTopic.FIREWALL)
+        and not (has_checked_firewall and node_id == here and topic_of_node(node) == WarningTopic.FIREWALL)
     ]
     faults = [(node_id, fault) for node_id, node in nodes.items() for fault in node.get("device_faults", ())]
     for node_id, fault in faults:
@@ -101,18 +101,14 @@ def returned_members(members: Iterable[Mapping[str, Any]]) -> list[Finding]:
     ]
 
 
-def _topic(node: Mapping[str, Any]) -> str:
-    return warning_topic(node.get("warning"), node.get("warning_topic"))
-
-
 def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:
-    if _topic(node) == WarningTopic.NO_PATH:
+    if topic_of_node(node) == WarningTopic.NO_PATH:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("firewall", text, do, "bad")
-    if _topic(node) == WarningTopic.FIREWALL:
+    if topic_of_node(node) == WarningTopic.FIREWALL:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("firewall", f"{node['name']}: {text}", do, "bad" if is_alone else "notice")
-    if _topic(node) == WarningTopic.LAN_ACCESS:
+    if topic_of_node(node) == WarningTopic.LAN_ACCESS:
         text, _, do = node["warning"].partition(". ")
         return Finding("network", f"{node['name']}: {text}", do, "bad")
     return Finding("node", f"{node['name']}: {node['warning']}", state="bad")
@@ -142,7 +138,7 @@ def _nodes(here: str, nodes: Nodes, links: Mapping[str, Any], tunnels: tuple[str
             )
             for node_id in others
         ]
-    if _topic(nodes.get(here, {})) in NETWORK_TOPICS:
+    if topic_of_node(nodes.get(here, {})) in NETWORK_TOPICS:
         return []  # the node's own warning already names the cause
     do = (
         "if others run in this network, compare `meshinfer invite` on both; networks that filter multicast, as many "

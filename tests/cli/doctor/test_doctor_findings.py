@@ -16,7 +16,7 @@ from meshinfer.cli.doctor.machine import clock, disk, power, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 from meshinfer.system.hardware.power import Battery, minutes_of_gnome, minutes_of_macos
-from meshinfer.system.network.local_network import REFUSED, advice
+from meshinfer.system.network.local_network import NO_PATH, REFUSED, advice
 from meshinfer.wire.warning_topics import WarningTopic
 
 NOW = 1_800_000_000.0
@@ -125,6 +125,12 @@ def test_lost_layers_are_named_with_their_remedies():
     (found,) = incomplete_models({"mine": [[3, 4], [7, 9]]})
     assert found.text.startswith("No live node has the files of layers 3 and 7 to 8 of mine")
     assert all(remedy in found.text + found.do for remedy in ("pull mine --spread", "--as mine", "models rm mine"))
+
+
+def test_a_warning_that_only_quotes_a_network_warning_is_shown() -> None:
+    text = f"the pull has failed: {NO_PATH} anna and ben"
+    found = findings(state(warnings={text: {"text": text, "last": NOW - 30}}), "1")
+    assert [one.about for one in found if text in one.text] == ["warning"]
 
 
 def test_a_warning_is_recognised_by_its_topic() -> None:
