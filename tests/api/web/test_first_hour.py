@@ -188,8 +188,7 @@ def unload_and_delete(page: Page) -> None:
     button(page, "Unload").click()
     expect(page.get_by_text("No model is loaded.")).to_be_visible()
     button(page, "Delete SmolLM2").click()
-    expect(button(page, "Delete SmolLM2")).to_be_enabled()
-    expect(button(page, "Copy to this node")).to_be_visible()
+    expect(page.get_by_role("heading", name="On this mesh")).to_have_count(0)  # the other node's layers are deleted too
 
 
 def lose_the_other_node(page: Page, agent: RunningAgent) -> None:
