@@ -36,6 +36,7 @@ from meshinfer.transport.mesh_key import (
 )
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Roster, RosterEntry
+from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)
 
@@ -195,7 +196,7 @@ class RosterKeeper:
             self.on_warning("")
 
     def _warn_of_removal(self) -> None:
-        log.warning("%s", REMOVED)
+        log.warning("%s", REMOVED, extra={"topic": WarningTopic.REMOVED})
         self.on_warning(REMOVED)
 
     async def _exchange(self, peer: NodeId) -> None:

@@ -28,6 +28,7 @@ from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.wire.roster import HAND_OVER, REMOVED
+from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)
 
@@ -173,7 +174,7 @@ class Pausing:
             await wait_until(is_over, 0.1)
 
     async def _on_hand_over(self, _caller: NodeId, _payload: bytes) -> bytes:
-        log.warning("%s", REMOVED)
+        log.warning("%s", REMOVED, extra={"topic": WarningTopic.REMOVED})
         self._removal_deadline = trio.current_time() + FREE_SECONDS + REMOVAL_SECONDS
         self._announce()
         self._changed.set()
