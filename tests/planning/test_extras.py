@@ -24,7 +24,7 @@ def test_the_plan_leaves_out_nodes_without_the_extra_and_says_so():
 
 def test_a_placement_on_a_node_without_the_extra_is_refused():
     (found, *_) = plan(mesh(WITHOUT), replace(CARD, extra=""), WORKLOAD, Constraints()).plans
-    assert "needs the extra vlm" in validate_placement(found.placement, mesh(WITHOUT), CARD).explanation
+    assert validate_placement(found.placement, mesh(WITHOUT), CARD).missing_extra == "vlm"
     assert not plan(mesh(WITHOUT), CARD, WORKLOAD, Constraints()).plans
 
 

@@ -156,9 +156,11 @@ def _choose_encoder(query: PlanQuery, search: Search) -> Preview:
         query = replace(query, running=None)
     without = replace(query, card=with_vision(card, wanted=False))
     current = [node for node in query.allowed_nodes if node.reads_images] or query.allowed_nodes
-    if why := vision.why_impossible(query.topology, card, current, current, (engine,) if engine else ()):
+    forced = (engine,) if engine else ()
+    if why := vision.why_impossible(query.topology, card, current, current, forced):
         if workload.images:
-            return preview_texts.refused("build", why, missing_extra=vision.missing_extra(card, current))
+            extra = vision.missing_extra(card, current, current, forced)
+            return preview_texts.refused("build", why, missing_extra=extra)
         return vision.for_text_only(search(without), why)
     seeing = search(replace(query, card=with_vision(card, wanted=True)))
     if workload.images or (runs_already and seeing.plans):

@@ -55,9 +55,11 @@ def is_worth_it(with_encoder: Plan, without: Plan, workload: Workload) -> bool:
     return not (has_more_nodes or worth_moving(with_encoder.objective_seconds - images, without.objective_seconds))
 
 
-def missing_extra(card: ModelCard, first: Sequence[NodeCard]) -> str:
-    """The vision encoder's extra if no candidate for the first stage has it, otherwise an empty string."""
-    return card.vision.extra if card.vision and first and not any(can_encode(node, card) for node in first) else ""
+def missing_extra(card: ModelCard, nodes: Sequence[NodeCard], first: Sequence[NodeCard], engines: Sequence[str]) -> str:
+    """The vision encoder's extra, if installing it is all that images need. See `why_impossible` for the arguments."""
+    if card.vision is None or {*engines} - {card.vision.engine} or not all(node.reads_images for node in nodes):
+        return ""
+    return card.vision.extra if first and not any(can_encode(node, card) for node in first) else ""
 
 
 def why_impossible(
@@ -73,7 +75,7 @@ def why_impossible(
         return f"{card.model_id} reads images only with {engine_title(card.vision.engine)}. Load it without --engine."
     if outdated := [node for node in nodes if not node.reads_images]:
         return are_outdated(topology, outdated)
-    if extra := missing_extra(card, first):
+    if extra := missing_extra(card, nodes, first, engines):
         node = topology.called(max(first, key=lambda each: each.memory_usable_bytes).node_id)
         return f"Images need the extra {extra} on the first node. Run `meshinfer extras install {extra}` on {node}."
     return ""

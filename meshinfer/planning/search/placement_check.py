@@ -96,7 +96,7 @@ def validate_placement(
     # Leave out the expert caches at first, so that all other parts get their memory before them.
     placement = with_cache_sizes(placement, [0] * len(caches))
     if refused := _engine_refusal(placement, topology, card, prefill_chunk_tokens):
-        return refuse(refused.constraint, refused.explanation)
+        return replace(refuse(refused.constraint, refused.explanation), missing_extra=refused.missing_extra)
     without = [node for node in nodes if not holds(node, card)]
     if without and (not may_fetch or missing_layers(topology.nodes, card)):
         return refuse("model", preview_texts.without_files(topology, card, without))
@@ -120,7 +120,7 @@ def validate_placement(
     if placement.vision or needs_images:
         why = _why_no_encoder(placement, topology, card)
         if why and needs_images:
-            return replace(refuse(*why), missing_extra=vision.missing_extra(card, nodes[:1]))
+            return replace(refuse(*why), missing_extra=vision.missing_extra(card, nodes, nodes[:1], placement.engines))
         placement = replace(placement, vision=not why)
     placement = trimmed(card, placement, nodes, prefill_chunk_tokens)
     if needs_images and not placement.vision:

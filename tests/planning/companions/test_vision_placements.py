@@ -128,6 +128,11 @@ def test_without_an_able_node_text_is_served_and_the_remedy_is_named(changes: di
     assert remedy in refused(nodes).explanation
 
 
+def test_an_extra_is_offered_only_if_images_need_nothing_else():
+    assert refused(linked(node(0, 300, extras=()))).missing_extra == "vlm"
+    assert not refused(linked(node(0, 300, extras=(), reads_images=False))).missing_extra
+
+
 def test_an_earlier_release_gets_no_layers_of_smolvlm():
     card, old = replace(MODEL, model_type="idefics3"), node(0, 300, reads_images=False)
     assert best(linked(old, node(1, 130), node(2, 130)), card=card).placement.node_ids == ("node1", "node2")
