@@ -213,7 +213,7 @@ def cut(text: str) -> str:
 
 @dataclass(eq=False)
 class Discovery:
-    """The driver: announces this node, and passes each hint to `on_hint` in the trio thread."""
+    """Announces this node by mDNS, and passes each discovered peer or foreign mesh to `on_hint` in the trio thread."""
 
     own: Self
     addresses: Callable[[], tuple[str, ...]]

@@ -21,7 +21,7 @@ from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import cache_directory, read_file, write_atomically
 
 PUBLIC = "public"
-"""The lineage of a model whose id is its name on the hub or in the catalogue."""
+"""The lineage (source identifier) shared by all models that keep their hub or catalogue name as their id."""
 
 _IN_HUB_CACHE = re.compile(r"models--([^/\\]+)[/\\]snapshots[/\\]")
 _DISTINCT = re.compile(r"(.+)-[0-9a-f]{6}")

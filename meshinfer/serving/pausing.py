@@ -125,7 +125,7 @@ class Pausing:
         """Call `hand_over`, which frees all seats, whenever this node is paused. Runs until cancelled."""
 
         async def free() -> None:
-            while True:  # repeat, because a lease may have been in progress during the hand-over
+            while True:  # repeat, because a planner may have leased a seat during the hand-over
                 await hand_over()
                 self._is_free = True
                 await trio.sleep(LOOK_SECONDS)

@@ -79,7 +79,7 @@ def compare(
 
 
 def judge(name: str, phantom: Phantom, card: ModelCard, workload: Workload, placement: Placement) -> PlannerOutcome:
-    """The true performance of `placement`, which must be a pipeline."""
+    """Predict a pipeline's performance from the simulated mesh's exact node and link speeds."""
     prompt, output = workload.typical
     order = [seat.node_id for seat in placement.seats]
     hops = [phantom.link(*pair) for pair in pairwise((*order, order[0]))] if len(order) > 1 else []

@@ -48,7 +48,7 @@ _CLIENT_LEFT = 499
 
 
 class EmbeddingsApi:
-    """The endpoints of `ADAPTERS`. They have a queue limit of their own, so indexing never causes a 429 for a chat."""
+    """The embedding and reranking endpoints. They have a queue limit of their own, so indexing never causes a 429 for a chat."""
 
     def __init__(
         self, backend: Backend, settings: Settings, metrics: Metrics, recent: RecentRequests, library: TextLibrary

@@ -230,7 +230,7 @@ class PlacementTimes(SpeedSummary):
     """Time of each hop for a prefill chunk, which has no return hop."""
 
 
-# --- 1, 2, 8: stages ----------------------------------------------------------------------------
+# --- stages (the module docstring's 1, 2, 8) ----------------------------------------------------
 
 
 def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context: float, share: float = 1.0) -> float:
@@ -427,7 +427,7 @@ def overhead_seconds(stage: StageSpeed) -> float:
     return max(node.step_overhead_seconds for node in stage.ranks)
 
 
-# --- 3, 4, 5, 6: hops, decode, prefill ----------------------------------------------------------
+# --- hops, decode, prefill (the module docstring's 3, 4, 5, 6) ----------------------------------
 
 
 FIRST_WINDOW_BYTES = 14_600.0
@@ -616,7 +616,7 @@ def predict(
     )
 
 
-# --- 10: replacing a running placement ----------------------------------------------------------
+# --- replacing a running placement (the module docstring's 10) ----------------------------------
 
 
 def worth_moving(now_seconds: float, then_seconds: float) -> bool:

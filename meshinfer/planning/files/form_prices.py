@@ -103,7 +103,7 @@ def turn_seconds(placement: Placement, mesh: Topology, card: ModelCard) -> float
 
 
 class Candidate:
-    """One way to run a model form: with or without installing its extra. Prices are computed on demand.
+    """One way to run a model's MLX or GGUF files: with or without installing an extra. Times are predicted on demand.
 
     Args:
         form: the model's files.
@@ -111,7 +111,7 @@ class Candidate:
         installs: whether nodes are assumed to install the optional package `ModelForm.useful_extra`.
         least_tokens: the context that must fit.
         engine: restricts placements to this engine, unless empty.
-        equipped: the same form with the installation. Its placement is reused if it does not need the extra.
+        equipped: the same files with `installs=True`. That placement is reused if it needs no installation.
     """
 
     def __init__(

@@ -23,7 +23,8 @@ _BYTES_PER_WEIGHT = 4.5 / 8
 _CONVERTED_SHARE, _NARROWED_SHARE = 0.4, 0.2
 """Size changes of Q4_K_M weights, as fractions of their file size.
 
-The first is the growth when MLX converts them without the CPU kernels. The second is subtracted again on a GPU.
+The weights grow by `_CONVERTED_SHARE` when MLX converts them without the CPU kernels. A GPU then saves
+`_NARROWED_SHARE` by holding float32 scales and tensors in 16 bits.
 """
 
 

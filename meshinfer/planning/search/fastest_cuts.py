@@ -179,7 +179,7 @@ def _least_sum(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> tuple[int, 
     total = joined(rows[-1], rest)
     if total >= IMPOSSIBLE:
         return None
-    # Among equal cuts, take the latest.
+    # Among cuts of equal cost, take the one nearest the model's end.
     position = max(at for at in range(last + 1) if rows[-1][at] + rest[at] == total)
     positions = [last, position]
     for stage in range(len(hosts) - 2, 0, -1):

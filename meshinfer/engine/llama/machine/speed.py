@@ -55,7 +55,7 @@ ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)
 LARGEST_HIDDEN, LARGEST_GPU_HIDDEN = 2048, 4096
 """Maximum hidden size in the probe. Wider layers are equally fast per byte, but take too long to measure."""
 RECURRENCE_SHARE = 0.3
-"""Measuring each kind of recurrence lengthens the probe by at most this fraction."""
+"""Extra time for measuring each kind of recurrent layer, as a fraction of the speed probe's time budget."""
 RUNNER_SECONDS = 1e-3
 """The runner's overhead per step, for frames, checks and waking threads. MLX's probe adds the same amount."""
 _NOISE_SHARE = 0.05

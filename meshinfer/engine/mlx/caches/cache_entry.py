@@ -126,7 +126,7 @@ class Entry:
         return ahead.logits if ahead.rows == list(range(len(given))) else ahead.logits[mx.array(ahead.rows)]
 
     def shorten(self, length: int) -> None:
-        """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it.
+        """Truncate the cache of one sequence to `length` tokens, and free the rest of its memory.
 
         Recurrent states and sliding windows that cannot be truncated must already have been restored to `length` from a
         snapshot.

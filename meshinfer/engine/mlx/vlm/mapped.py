@@ -1,6 +1,6 @@
 """Reads single rows of large tables from a model's files, through the page cache.
 
-Such a table stays a parameter, so the node that runs its layer fetches it. No graph reads that parameter, so it is neither
+Each table remains an MLX parameter, so the node that runs its layer downloads it. No graph reads that parameter, so it is neither
 loaded nor counted as memory (`engine.mlx.loading.loader`).
 """
 
