@@ -47,7 +47,8 @@ engine_jobs.check_runs = lambda directory, watch: None
 def show(moment):
     if moment.done_bytes >= 2 * 2**20:
         os.kill(os.getpid(), 9)
-pull("owner/tiny", ModelStore(Path(sys.argv[1])), show)
+# A custom `describe` skips the check of the headers, which this stand-in for a model would fail.
+pull("owner/tiny", ModelStore(Path(sys.argv[1])), show, describe=lambda *_: None)
 """
 
 

@@ -22,12 +22,13 @@ def tensors_of(file: Path) -> dict[str, np.ndarray]:
 
 def rewrite(source: Path, target: Path, tensors: Mapping[str, np.ndarray], keys: Mapping[str, Any] = {}) -> None:
     """Write `source` with other tensors and changed keys. None removes a key."""
-    fields = gguf.GGUFReader(source).fields
-    writer = gguf.GGUFWriter(target, fields.pop("general.architecture").contents())
-    for key, field in fields.items():
-        value = keys.get(key.removeprefix(f"{writer.arch}."), field.contents())
+    # Copy the values, so that the reader's memory map closes: Windows cannot overwrite a mapped file.
+    fields = {key: (field.contents(), field.types) for key, field in gguf.GGUFReader(source).fields.items()}
+    writer = gguf.GGUFWriter(target, fields.pop("general.architecture")[0])
+    for key, (contents, types) in fields.items():
+        value = keys.get(key.removeprefix(f"{writer.arch}."), contents)
         if value is not None and not key.startswith("GGUF."):
-            writer.add_key_value(key, value, *field.types)
+            writer.add_key_value(key, value, *types)
     for name, values in tensors.items():
         writer.add_tensor(name, values)
     writer.write_header_to_file()
