@@ -75,6 +75,7 @@ def test_llama_benchy_reports_prefill_and_decode(url: str, tokenizer: Path, tmp_
         tmp_path,
         *("llama_benchy", "--base-url", f"{url}/v1", "--model", MODEL),
         *("--tokenizer", tokenizer, "--book-url", f"{url}/openapi.json"),
+        "--skip-coherence",  # that check samples one answer, which so small a model can get wrong
     )
 
     rows = [line.split("|") for line in output.splitlines() if line.startswith(f"| {MODEL}")]
