@@ -114,7 +114,7 @@ def lan_refusal(url: str, api_key: str) -> str:
         own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
     except MeshinferError:
         return ""
-    return printable(own["warning"]) if topic_of_node(own) == WarningTopic.LAN_ACCESS else ""
+    return printable(own.get("warning", "")) if topic_of_node(own) == WarningTopic.LAN_ACCESS else ""
 
 
 def runs_in_background(home: Path) -> bool:
