@@ -137,15 +137,24 @@ def is_quick(seed: int) -> bool:
     return seed < 24 and len(Case.of(seed).machines) <= 2
 
 
+KNOWN_MISS = 94
+"""This household's MLX form is 1.55 times as fast as the chosen form, but fits only up to about 13,000 tokens."""
+
+
+def marks_of(seed: int) -> list[pytest.MarkDecorator]:
+    miss = pytest.mark.xfail(seed == KNOWN_MISS, reason="the choice does not price a smaller KV pool", strict=True)
+    return [pytest.mark.ci if is_quick(seed) else pytest.mark.slow, miss]
+
+
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "seed", [pytest.param(it, marks=pytest.mark.ci if is_quick(it) else pytest.mark.slow) for it in range(300)]
-)
+@pytest.mark.parametrize("seed", [pytest.param(it, marks=marks_of(it)) for it in range(300)])
 def test_the_default_is_nearly_as_fast_as_the_best_of_an_exhaustive_search(seed: int) -> None:
-    # Household 94 is a known exception. Its MLX form is 1.55 times as fast, but fits the Mac only up to about 13,000
-    # tokens. Beyond that, the chosen GGUF form is three times as fast, so that household is judged at a longer context.
-    case = Case.of(seed)
-    assert (case.regret(16_384) if seed == 94 else case.regret()) <= MOST_REGRET
+    assert Case.of(seed).regret() <= MOST_REGRET
+
+
+@pytest.mark.slow
+def test_the_known_miss_is_a_good_choice_for_a_longer_context() -> None:
+    assert Case.of(KNOWN_MISS).regret(16_384) <= MOST_REGRET
 
 
 def test_a_mac_is_asked_to_install_llama_cpp_if_only_that_makes_the_model_fit() -> None:
