@@ -230,7 +230,7 @@ class PlacementTimes(SpeedSummary):
     """Time of each hop for a prefill chunk, which has no return hop."""
 
 
-# --- stages (the module docstring's 1, 2, 8) ----------------------------------------------------
+# --- stages (items 1, 2, 8 in the module docstring) ---------------------------------------------
 
 
 def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context: float, share: float = 1.0) -> float:
@@ -427,7 +427,7 @@ def overhead_seconds(stage: StageSpeed) -> float:
     return max(node.step_overhead_seconds for node in stage.ranks)
 
 
-# --- hops, decode, prefill (the module docstring's 3, 4, 5, 6) ----------------------------------
+# --- hops, decode, prefill (items 3, 4, 5, 6 in the module docstring) ---------------------------
 
 
 FIRST_WINDOW_BYTES = 14_600.0
@@ -616,7 +616,7 @@ def predict(
     )
 
 
-# --- replacing a running placement (the module docstring's 10) ----------------------------------
+# --- replacing a running placement (item 10 in the module docstring) ----------------------------
 
 
 def worth_moving(now_seconds: float, then_seconds: float) -> bool:
