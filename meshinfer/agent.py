@@ -28,13 +28,14 @@ from meshinfer.api.security.auth import is_loopback
 from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import NodeId
-from meshinfer.base.ticks import begin_ticks, sleep_to_tick
+from meshinfer.base.ticks import begin_ticks, move_on_at_tick, sleep_to_tick
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.mesh.name_keeper import keep_answering
 from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
+from meshinfer.serving.dormancy import wake_for_request
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,
@@ -44,10 +45,10 @@ from meshinfer.serving.machine.gpu_nodes import (
 )
 from meshinfer.serving.model_files.files import keep_spare_copies
 from meshinfer.serving.service import Serving
-from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
+from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead, served_directories
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.hardware.cpu import PREFILL_VARIABLE
-from meshinfer.system.hardware.memory import map_large_blocks
+from meshinfer.system.hardware.memory import map_large_blocks, release_freed_memory
 from meshinfer.system.hardware.power import leaving_percent, stay_awake, until_low
 from meshinfer.system.priority import prefer_low_latency
 from meshinfer.system.processes import MessageSocket, parent_socket
@@ -135,7 +136,6 @@ async def run_agent(
         BadInput: the home or a port is in use, or a key or identity file is damaged.
         MeshinferError: the engine does not work on this machine.
     """
-    begin_ticks()
     map_large_blocks()
     raise_open_files_limit()
     sys.setswitchinterval(SWITCH_SECONDS)
@@ -165,6 +165,7 @@ async def _run_until_left(
     patience: trio.CancelScope | None,
 ) -> None:
     setup, settings, mesh = agent.setup, agent.setup.settings, agent.network.mesh
+    begin_ticks(agent.serving.this_node.dormancy)
     async with trio.open_nursery() as outer:
         outer.start_soon(_set_when_cancelled, agent.asked_to_leave, name="asked to leave")
         async with trio.open_nursery() as nursery:
@@ -183,7 +184,7 @@ async def _run_until_left(
                 gc.freeze()
                 nursery.start_soon(collect_when_calm, name="garbage")
                 on_started(_started(agent, *urls))
-                await _start_tokenizers(agent, nursery)
+                _start_tokenizers(agent, nursery)
                 if on_change is not None:
                     nursery.start_soon(_report_changes, mesh, on_change, name="changes")
                 # Until here, cancelling ends the agent at once. From here on it only starts the departure: the
@@ -246,7 +247,7 @@ async def _start_api(
     Returns `Started`'s `api_url`, `https_url` and `open_url`.
     """
     settings, own_card = agent.setup.settings, agent.network.own_card
-    app = make_app(agent.backend, settings, agent.library)
+    app = make_app(agent.backend, settings, agent.library, partial(wake_for_request, agent.serving.this_node))
     api: ApiAddress = await nursery.start(
         partial(serve, app, listener, stop=close, certificate=certificate, with_loopback=settings.api_open), name="http"
     )
@@ -289,10 +290,23 @@ async def _stay_reachable(agent: AgentParts, api_host: str, announce: Callable[[
         nursery.cancel_scope.cancel()
 
 
-async def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
-    await trio.to_thread.run_sync(agent.texts.prepare)
+def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
     this_node, directory = agent.serving.this_node, agent.files.text_directory
     nursery.start_soon(load_tokenizers_ahead, this_node, directory, agent.library.load_ahead, name="tokenizers")
+    nursery.start_soon(_shrink_when_dormant, agent, name="dormant memory")
+
+
+async def _shrink_when_dormant(agent: AgentParts) -> None:
+    """Whenever this node becomes dormant, end the prompt processes of unloaded models and return freed memory."""
+    this_node = agent.serving.this_node
+    watch, was_dormant = this_node.mesh.changes(), False
+    while True:
+        await watch.changed()
+        if (is_dormant := this_node.dormancy.is_dormant) and not was_dormant:
+            agent.library.keep_only(await served_directories(this_node, agent.files.text_directory))
+            gc.collect()
+            release_freed_memory()
+        was_dormant = is_dormant
 
 
 def _started(agent: AgentParts, api_url: str, https_url: str, open_url: str) -> Started:
@@ -329,7 +343,7 @@ async def _report_changes(mesh: Mesh, on_change: Callable[[Topology, frozenset[N
     watch = mesh.changes()
     while True:
         on_change(mesh.topology(), frozenset(each.node_id for each in mesh.members() if each.state == "left"))
-        with trio.move_on_after(LOOK_AROUND_SECONDS):
+        with move_on_at_tick(LOOK_AROUND_SECONDS):
             await watch.changed()
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from meshinfer.base.ids import NodeId, distinct_name, is_called
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import own_dormancy
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.mesh.model_overflow import MODELS_ON_CARD
@@ -145,7 +145,7 @@ async def refresh_card(
         return state, pulls, parts.free_bytes({each.model_digest for each in card.placements})
 
     while True:
-        await sleep_to_tick(LOOK_AROUND_SECONDS)
+        await own_dormancy().sleep_to_refresh(LOOK_AROUND_SECONDS)
         state, noted, free_bytes = await trio.to_thread.run_sync(poll, own_card.card, topology().nodes)
         own_card.update(disk_free_bytes=int(quantise(free_bytes)))
         if state != scanned or trio.current_time() >= scanned_at + RESCAN_SECONDS:

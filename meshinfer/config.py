@@ -513,7 +513,7 @@ class Settings:
     call_timeout_seconds: float = _setting(3.0, minimum=0.001)
     """Time limit for a control call to a live node. Raising it delays trying the next node or placement."""
     spare_runner: bool = True
-    """Keep one idle runner process while there is memory for it (`runner_overhead_bytes`).
+    """Keep one idle runner process while there is memory for it (`runner_overhead_bytes`), unless the agent is dormant.
 
     This saves 1 s when layers are loaded, which is most of the pause in a failover that has to load them.
     """
@@ -534,6 +534,8 @@ class Settings:
     """Terminate a runner if its loading makes no progress for this long."""
     request_queue_limit: int = _setting(64, minimum=1)
     """Maximum number of concurrent requests that this node accepts from clients. Further requests get HTTP 429."""
+    dormant_after_seconds: float = _setting(60.0, kw_only=True, zero_means="never")
+    """The agents become dormant when none of them has had a request or a transfer for this long."""
 
     def offered_engines(self, extras: Collection[str]) -> tuple[str, ...]:
         """The engines that a node with these extras offers."""

@@ -94,8 +94,15 @@ class ApiAddress:
         return f"http://{_LOOPBACK}:{self.port}" if self.has_loopback else ""
 
 
-def make_app(backend: Backend, settings: Settings, library: TextLibrary | None = None) -> ASGIApp:
+def make_app(
+    backend: Backend,
+    settings: Settings,
+    library: TextLibrary | None = None,
+    wake: Callable[[bool], Awaitable[None]] | None = None,
+) -> ASGIApp:
     """Create the ASGI app of this node. `library` loads the tokenizers, by default in this process.
+
+    `wake` is awaited before each request except a monitor's. Its argument says whether the method is GET.
 
     Raises:
         BadInput: the API needs a key (see `auth`), or a setting is invalid.
@@ -111,6 +118,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
     tokens = FailoverTokens(backend.registry, mesh_key)
     # A backend that was written for an earlier release has no such member.
     batches: DetachedRequests = getattr(backend, "batches", None) or DetachedRequests()
+    monitored = HealthApi(backend, metrics).routes()
     routes = [
         *InferenceApi(backend, settings, metrics, recent, library).routes(),
         *BatchesApi(backend, batches).routes(),
@@ -121,7 +129,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *PullingApi(backend, settings).routes(),
         *ControlApi(backend, settings).routes(),
         *CacheApi(backend).routes(),
-        *HealthApi(backend, metrics).routes(),
+        *monitored,
         *EventsApi(backend, recent, key_needed=needs_key).routes(),
         *InvitationApi(backend, settings).routes(),
         *KeysApi(backend).routes(),
@@ -133,6 +141,8 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *PageApi(backend).routes(),
     ]
     for each in routes:
+        if wake and each not in monitored:
+            each.app = _waking(each.app, wake)
         each.app = restricted(each.app, required_role(each))
     handlers: dict[Any, Callable[[Request, Exception], Awaitable[Response]]] = {
         MeshinferError: _handle_error,
@@ -143,6 +153,14 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
     batches.use(BatchWorker(backend, batches, inner))
     guarded = Paths(_Counted(inner, routes, metrics))
     return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens)
+
+
+def _waking(app: ASGIApp, wake: Callable[[bool], Awaitable[None]]) -> ASGIApp:
+    async def woken(scope: Scope, receive: Receive, send: Send) -> None:
+        await wake(scope["method"] == "GET")
+        await app(scope, receive, send)
+
+    return woken
 
 
 def _mesh_key(backend: Backend) -> MeshKey:

@@ -1,26 +1,109 @@
-"""Aligned ticks: the periodic loops of one node wake up at the same moments.
+"""The ticks on which a node's polling loops run. They are aligned, and they slow down while the node is dormant.
 
-An agent runs about 30 polling loops. Waking a sleeping process costs more than the work of most of them (0.3 ms or more,
-because caches are cold). All loops of a node therefore count their periods from the same start time. For example, a 1 s
-loop wakes together with every fourth iteration of a 0.25 s loop.
+Waking a sleeping process costs more than the work of most loops (0.3 ms or more, because caches are cold). All loops of
+a node therefore count their periods from the same start time. For example, a 1 s loop wakes together with every fourth
+iteration of a 0.25 s loop.
+
+While the node is dormant, a loop runs only every `_DORMANT_SECONDS`. When it wakes, all loops run at once.
+`serving.dormancy` decides when that happens.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 import trio
 
+_DORMANT_SECONDS = 30.0
+"""Period of a dormant node's polls. Halving it adds about 0.05 % of a core."""
+PULSE_SECONDS = 5.0
+"""Period of what a dormant node must still notice within seconds: a lost neighbour, and its own resume from suspend."""
+
+
+class Dormancy:
+    """Whether a node is dormant, and when it was last active."""
+
+    def __init__(self) -> None:
+        self.is_dormant = False
+        self.active_at = self.woke_at = -math.inf
+        self.on_activity: Callable[[], None] = lambda: None
+        self._sleeps: set[trio.CancelScope] = set()
+        self._stale: set[trio.lowlevel.Task] = set()
+        """The loops that have yet to update their figures on the card after a dormant sleep."""
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether this node is awake, and the figures on its card are up to date."""
+        return not self.is_dormant and not self._stale
+
+    def note_activity(self) -> None:
+        """Wake this node, and keep it awake for a while."""
+        self.active_at = trio.current_time()
+        self.wake()
+        self.on_activity()
+
+    def begin(self) -> None:
+        """Become dormant. Each loop slows down from its next sleep."""
+        self.is_dormant = True
+
+    def wake(self) -> None:
+        """End the dormancy, and with it every dormant sleep."""
+        if self.is_dormant:
+            self.is_dormant, self.woke_at = False, trio.current_time()
+            for sleep in self._sleeps:
+                sleep.cancel()
+
+    @contextmanager
+    def move_on_at(self, deadline: float) -> Generator[trio.CancelScope]:
+        """Like `trio.move_on_at`, but a wait that begins while this node is dormant also ends when it wakes."""
+        with trio.move_on_at(deadline) as scope:
+            if self.is_dormant:
+                self._sleeps.add(scope)
+            try:
+                yield scope
+            finally:
+                self._sleeps.discard(scope)
+
+    async def sleep_to_refresh(self, seconds: float) -> bool:
+        """`sleep_to_tick` for a loop whose figures planners use. Returns whether the sleep was a dormant one.
+
+        After such a sleep, this node is not fresh until the loop sleeps again.
+        """
+        task, was_dormant = trio.lowlevel.current_task(), self.is_dormant
+        (self._stale.add if was_dormant else self._stale.discard)(task)
+        try:
+            await sleep_to_tick(seconds)
+        except trio.Cancelled:
+            self._stale.discard(task)
+            raise
+        return was_dormant
+
+
 _started_at: ContextVar[float] = ContextVar("ticks_started_at", default=0.0)
+_dormancy: ContextVar[Dormancy] = ContextVar("dormancy", default=Dormancy())  # noqa: B039 - nothing makes it dormant
 
 
-def begin_ticks() -> None:
+def begin_ticks(dormancy: Dormancy | None = None) -> None:
     """Make the current time the origin of the ticks for this task and for all tasks that it starts.
 
-    Each simulated node calls this, so that the loops of different nodes do not wake up together.
+    Each simulated node calls this, so that the loops of different nodes do not wake up together. Without `dormancy`,
+    the ticks never slow down.
     """
     _started_at.set(trio.current_time())
+    _dormancy.set(dormancy or Dormancy())
+
+
+def own_dormancy() -> Dormancy:
+    """The dormancy of the node to which the current task belongs."""
+    return _dormancy.get()
+
+
+def tick_seconds(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> float:
+    """The current period of a loop that runs every `seconds` while its node is awake."""
+    return max(seconds, dormant_seconds) if own_dormancy().is_dormant else seconds
 
 
 def next_tick(seconds: float) -> float:
@@ -34,6 +117,14 @@ def next_tick(seconds: float) -> float:
     return tick if tick > now else tick + seconds  # floating-point rounding can yield the current tick
 
 
+@contextmanager
+def move_on_at_tick(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> Generator[trio.CancelScope]:
+    """Cancel the block at the next tick of the period `tick_seconds`, or when the node wakes."""
+    with own_dormancy().move_on_at(next_tick(tick_seconds(seconds, dormant_seconds))) as scope:
+        yield scope
+
+
 async def sleep_to_tick(seconds: float) -> None:
-    """Sleep until the next tick with a period of `seconds`. A loop's first sleep may be shorter than the period."""
-    await trio.sleep_until(next_tick(seconds))
+    """Sleep until the next tick of the period `tick_seconds`. A loop's first sleep may be shorter than the period."""
+    with move_on_at_tick(seconds):
+        await trio.sleep_forever()

@@ -45,6 +45,11 @@ class Heard:
     def size_bytes(self) -> int:
         return len(self.signed.payload) + len(self.signed.signature) + len(self.signed.author)
 
+    @property
+    def slowdown(self) -> float:
+        """Factor by which the author repeats this announcement less often than a node that is awake."""
+        return _DORMANT_SLOWDOWN if self.card.is_dormant else 1.0
+
     def says_the_same_as(self, other: Heard) -> bool:
         """Whether both announcements give the same topology (`NodeCard.substance`).
 
@@ -117,6 +122,8 @@ Doubling it saves 0.2 % of a core on an idle agent among five. However, the inte
 within `view.Bounds.lifetime_seconds`. Otherwise a node that resumes after such a pause would find that all its peers'
 announcements have expired.
 """
+_DORMANT_SLOWDOWN = 15.0
+"""Factor by which a dormant node's announcements are repeated less often, and stay valid for longer."""
 SETTLE_SECONDS = 12.0
 """How long announcements stay at the shorter interval after a change in the mesh.
 
@@ -135,6 +142,7 @@ class AnnouncementInterval:
         unsettled   some node or link came or went, a seat changed, or a node is suspected     2 s
         drifting    this node's last announcement is slightly out of date                      2 s
         quiet                                                                                  4 s
+        dormant     drifting or not, unless unsettled                                         60 s
 
     Every node that learns of a change stays unsettled for `SETTLE_SECONDS`. Failure detection needs this, because it
     judges a recently suspected or lost node by the announcements of the next few seconds (`view.Bounds.doubt_seconds`,
@@ -165,6 +173,8 @@ class AnnouncementInterval:
     def due(self, card: NodeCard, rarity: float, now: float) -> float:
         """Return the time of the next periodic announcement. `card` is this node's current card."""
         is_unsettled = now < self._unsettled_since + SETTLE_SECONDS * rarity
+        if self._announced.is_dormant and not is_unsettled:
+            return self._announced_at + rarity * QUIET_PERIOD_SECONDS * _DORMANT_SLOWDOWN
         is_up_to_date = not self._links_drifted and replace(card, version=self._announced.version) == self._announced
         return self._announced_at + rarity * (
             QUIET_PERIOD_SECONDS if is_up_to_date and not is_unsettled else PERIOD_SECONDS

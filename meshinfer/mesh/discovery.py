@@ -33,7 +33,7 @@ import trio
 from meshinfer.base.display import is_printable_line
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import sleep_to_tick, tick_seconds
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.responder import Alias, Announced, Responder, can_be_used, why_unheard
 from meshinfer.mesh.roster_keeper import RosterKeeper
@@ -294,10 +294,10 @@ class Discovery:
                     except Exception as error:  # noqa: BLE001 - zeroconf raises many types; a new responder follows
                         log.debug("discovery: repeating failed: %r", error)
                         schedule.failed()
-                slept_at = trio.current_time()
+                slept_at, period_seconds = trio.current_time(), tick_seconds(RECHECK_SECONDS)
                 await self._sleep()
                 # On Windows, a system suspension shows up as an overlong sleep.
-                if (slept := trio.current_time() - slept_at) > 2 * RECHECK_SECONDS:
+                if (slept := trio.current_time() - slept_at) > period_seconds + RECHECK_SECONDS:
                     overslept_seconds += slept
                 is_unheard = self.finds_peers and not (problem or self._heard_itself or self.is_explained())
                 if is_unheard and not is_advised and trio.current_time() - opened_at >= UNHEARD_SECONDS:

@@ -1,7 +1,8 @@
 """Distributes each node's announcement (card, links, suspects) to all nodes, by push and pull.
 
 - *Push.* A node publishes only its own announcement: at once after a change, every two seconds while the mesh is
-  unsettled, and every four seconds in a quiet one (`announcement`). Changes are collected for 50 ms. After its
+  unsettled, every four seconds in a quiet one, and every minute in a dormant one (`announcement`).
+  Changes are collected for 50 ms. After its
   first few announcements, a node that changes constantly is limited to two a second: each announcement costs every
   other node 3 ms (measured with gossipsub among five nodes, each of which forwards it to all). So no per-token data
   belongs here.
@@ -31,7 +32,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import move_on_at_tick, sleep_to_tick
 from meshinfer.mesh.announcement import PERIOD_SECONDS, AnnouncementInterval, Heard, check, sign
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.neighbours import most_wanted, rarity
@@ -261,10 +262,12 @@ class Gossip:
         while True:
             due = self._next_repeat()
             # Re-check at least once per period: the pace may change without waking this task.
-            with trio.move_on_at(min(due, trio.current_time() + PERIOD_SECONDS)) as timeout:
+            has_changed = False
+            with move_on_at_tick(PERIOD_SECONDS), trio.move_on_at(due):
                 await watch.changed()
+                has_changed = True
             now, slowdown = trio.current_time(), rarity(self._view.count)
-            if timeout.cancelled_caught and now < self._next_repeat():
+            if not has_changed and now < self._next_repeat():
                 continue
             credit, credited = min(BURST, credit + (now - credited) / (SUSTAINED_SECONDS * slowdown)), now
             if credit >= 1:
@@ -292,13 +295,17 @@ class Gossip:
             await sleep_to_tick(PERIOD_SECONDS)
             now = trio.current_time()
             neighbours = sorted(self._neighbours())
-            silence_limit = 3 * PERIOD_SECONDS * rarity(self._view.count)
-            silent = [peer for peer in neighbours if self._view.age_seconds(peer, now) > silence_limit]
-            if silent:
+            if silent := [peer for peer in neighbours if self._is_overdue(peer, now)]:
                 self.pull_soon(self._rng.choice(silent))
             if neighbours and now >= next_pull:
                 next_pull = now + PULL_PERIOD_SECONDS
                 self.pull_soon(self._rng.choice(neighbours))
+
+    def _is_overdue(self, peer: NodeId, now: float) -> bool:
+        """Whether a neighbour's announcements have stopped. A dormant one should have woken if this node is active."""
+        heard = self._view.get(peer)
+        slowdown = heard.slowdown if heard and self._own_card.card.is_idle else 1.0
+        return self._view.age_seconds(peer, now) > 3 * PERIOD_SECONDS * rarity(self._view.count) * slowdown
 
     async def _pull_worker(self) -> None:
         async for peer in self._receive_ask:
@@ -333,7 +340,7 @@ class Gossip:
     async def _on_digests(self, _caller: NodeId, _payload: bytes) -> bytes:
         return encode(ViewDigests(self._view.digests()))
 
-    async def _on_pull(self, _caller: NodeId, payload: bytes) -> bytes:
+    async def _on_pull(self, caller: NodeId, payload: bytes) -> bytes:
         asked = decode(PullView, payload)
         known = asked.known
         order = self._own_card.card.order
@@ -343,6 +350,9 @@ class Gossip:
                 # The caller has seen a higher incarnation, from an earlier run of this node, so raise ours above it.
                 # That run's card may have expired, so this request may be the only evidence.
                 self._own_card.outbid(incarnation)
+            held = self._view.get(caller) if node == caller and self._own_card.card.is_dormant else None
+            if held and (incarnation, version) > held.card.order:
+                self.pull_soon(caller)  # the lost announcement may be the one that wakes this node
         chosen: list[SignedAnnouncement] = []
         size = 0
         more = False

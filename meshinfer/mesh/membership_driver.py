@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import trio
 
-from meshinfer.base.ticks import next_tick
+from meshinfer.base.ticks import PULSE_SECONDS, move_on_at_tick, tick_seconds
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.membership import FailureTimeouts, Membership
 from meshinfer.mesh.membership_events import Connected, Effect, Event, Late, PingAnswered, TimePassed
@@ -114,6 +114,8 @@ class MembershipDriver:
         """Notified when the next wake-up time has changed."""
         self._last_run = math.inf
         """When the event loop was last seen running; infinite before `run`."""
+        self._tick_seconds = TICK_SECONDS
+        """The period with which the current wait of `run` began. It is longer on a dormant node."""
         self._suspended_seconds = suspended_seconds()
         """Total suspension time of the machine at `_last_run`."""
         self._resuming = Resuming()
@@ -124,8 +126,8 @@ class MembershipDriver:
         self._last_run = trio.current_time()
         while True:
             wakeup = self._membership.next_wakeup()
-            tick = next_tick(TICK_SECONDS)
-            with trio.move_on_at(tick if wakeup is None else min(tick, wakeup)):
+            self._tick_seconds = tick_seconds(TICK_SECONDS, PULSE_SECONDS)
+            with move_on_at_tick(TICK_SECONDS, PULSE_SECONDS), trio.move_on_at(math.inf if wakeup is None else wakeup):
                 await watch.changed()
                 continue
             self.tell(TimePassed())
@@ -162,7 +164,7 @@ class MembershipDriver:
     def _stalled_seconds(self, now: float) -> float:
         """How long this node stalled since the last call."""
         suspended = suspended_seconds()
-        late = max(0.0, now - self._last_run - TICK_SECONDS) + max(0.0, suspended - self._suspended_seconds)
+        late = max(0.0, now - self._last_run - self._tick_seconds) + max(0.0, suspended - self._suspended_seconds)
         if self._last_run < math.inf:
             self._last_run, self._suspended_seconds = now, suspended
         return late

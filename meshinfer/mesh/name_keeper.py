@@ -10,14 +10,14 @@ Nodes do not probe for the name or give way, as RFC 6762 has a host do: a strang
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NoReturn
 from urllib.parse import urlsplit
 
 import trio
 
+from meshinfer.base.ticks import move_on_at_tick
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.mesh.discovery import RECHECK_SECONDS
 from meshinfer.mesh.mesh import Mesh
@@ -59,7 +59,7 @@ async def keep_answering(mesh: Mesh, own_card: OwnCard, api_host: str, name: Cal
                 if alias:
                     nursery.start_soon(_warn_of_rivals, mesh, own_card, alias.name)
                 while wanted() == alias:
-                    with trio.move_on_after(RECHECK_SECONDS if name() else math.inf):
+                    with move_on_at_tick(RECHECK_SECONDS) if name() else nullcontext():
                         await watch.changed()
                 nursery.cancel_scope.cancel()
     finally:

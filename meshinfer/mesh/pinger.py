@@ -33,6 +33,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import PULSE_SECONDS, own_dormancy, tick_seconds
 from meshinfer.mesh.links.path_estimate import Figure
 from meshinfer.mesh.membership_events import PingAnswered, PingSent
 from meshinfer.topology.link import Link
@@ -98,12 +99,14 @@ class PingSchedule:
     """The neighbour pinged last, so the next ping is ours."""
     has_long_ping: bool = False
     """A ping with `LONG_DEADLINE_SECONDS` is pending."""
+    slowdown: float = 1.0
+    """Factor by which a dormant node lengthens its intervals. Pings that follow an unanswered one keep their pace."""
 
     def due(self) -> float:
         if self.unanswered:
             return self.sent + SILENCE_SECONDS
-        turn = self.heard + SILENCE_SECONDS - (TURN_SECONDS if self.is_ours else 0)
-        return min(turn, self.sent + PING_AT_LEAST_SECONDS)
+        turn = self.heard + self.slowdown * (SILENCE_SECONDS - (TURN_SECONDS if self.is_ours else 0))
+        return min(turn, self.sent + self.slowdown * PING_AT_LEAST_SECONDS)
 
     def joins(self, now: float) -> bool:
         """Whether to ping this neighbour at `now`, possibly slightly early so as to batch it with other pings.
@@ -205,10 +208,12 @@ class Pinger:
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while True:
+                for turns in self._turns.values():
+                    turns.slowdown = tick_seconds(SILENCE_SECONDS, PULSE_SECONDS) / SILENCE_SECONDS
                 due = min((turns.due() for turns in self._turns.values()), default=float("inf"))
                 if due > trio.current_time():
                     self._peer_added = trio.Event()
-                    with trio.move_on_at(due):  # re-check afterwards: incoming traffic may postpone the next ping
+                    with own_dormancy().move_on_at(due):  # re-check afterwards: incoming traffic may postpone the ping
                         await self._peer_added.wait()
                     continue
                 now = trio.current_time()

@@ -62,7 +62,7 @@ class Bounds:
     """Limits on the size and lifetime of received announcements."""
 
     lifetime_seconds: float = 15.0
-    """Time from receiving an announcement until it expires. Large meshes scale it by `neighbours.rarity`.
+    """Time from receiving an announcement until it expires. Large meshes and dormant authors lengthen it.
 
     It covers seven announcement intervals, or more than three in a quiet mesh (`announcement`). Raising it keeps silent
     nodes in the view for longer.
@@ -271,7 +271,7 @@ class View:
     # --- internals ------------------------------------------------------------------------------
 
     def _has_expired(self, entry: _Entry, now: float) -> bool:
-        return now - entry.received >= self._bounds.lifetime_seconds * rarity(self.count)
+        return now - entry.received >= self._bounds.lifetime_seconds * rarity(self.count) * entry.heard.slowdown
 
     def _drop(self, node: NodeId, now: float) -> None:
         entry = self._entries.pop(node)

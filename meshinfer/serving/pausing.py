@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import trio
@@ -19,6 +19,7 @@ import trio
 from meshinfer.base.errors import MeshinferError, NodeLeaving
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
+from meshinfer.base.ticks import move_on_at_tick, sleep_to_tick
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.files.stored_layers import missing_layers
 from meshinfer.planning.model_card import ModelCard
@@ -128,7 +129,7 @@ class Pausing:
             while True:  # repeat, because a planner may have leased a seat during the hand-over
                 await hand_over()
                 self._is_free = True
-                await trio.sleep(LOOK_SECONDS)
+                await sleep_to_tick(LOOK_SECONDS)
 
         while True:
             await self._until(is_paused=True)
@@ -142,7 +143,7 @@ class Pausing:
         watch = self._node.mesh.changes()
         while self._announce() != is_paused:
             self._changed = trio.Event()
-            with trio.move_on_after(math.inf if is_paused else LOOK_SECONDS):
+            with nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS):
                 await (watch.changed() if self._node.own_card().main_node_id else self._changed.wait())
 
     def _announce(self) -> bool:

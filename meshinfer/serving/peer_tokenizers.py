@@ -8,7 +8,7 @@ locally. A running response and its failover therefore do not depend on the toke
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -86,6 +86,10 @@ class MeshTextLibrary(TextLibrary):
             except MissingExtra:
                 self._failed_with[directory] = state
         return await self._remote.get(directory)
+
+    def keep_only(self, directories: Collection[Path]) -> None:
+        super().keep_only(directories)
+        self._remote.keep_only(directories)
 
     def _load_remote(self, directory: Path) -> TextSide:
         def exchange(request: bytes) -> bytes:

@@ -16,6 +16,7 @@ from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded
 from meshinfer.serving.detached.durable import DurableRequests
 from meshinfer.serving.detached.replication import ReplicatedRequests
+from meshinfer.serving.dormancy import follow_activity
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.registry import ReplicatedRegistry
 from meshinfer.serving.pausing import RESPONSES_SECONDS, Pausing
@@ -91,6 +92,12 @@ class Serving(NamedTuple):
             each.instance_id in own and each.state in ("placing", "loading") for each in self.this_node.instances()
         )
 
+    def _is_active(self) -> bool:
+        """Whether this node has work that must not slow down: a request, a load, a transfer or a speed probe."""
+        process, seats = self.this_node.transfer_process, self.seats
+        transfers = bool(self.this_node.own_card().transfers or (process and process.is_running))
+        return self.is_working() or transfers or seats.loads_standby or seats.runners.probe_gate.is_measuring
+
     async def leave(self, reason: str, patience: trio.CancelScope | None = None) -> None:
         """Leave gracefully: refuse new work, hand seats over, wait for running responses, then free the remaining
         seats.
@@ -99,6 +106,7 @@ class Serving(NamedTuple):
         take over. It also lets the nodes that took over layers fetch the prefix cache for them. Cancelling `patience`
         ends the wait early. This node's clients then receive an error, and the other nodes repair the instances.
         """
+        self.this_node.dormancy.note_activity()
         self.this_node.start_draining()
         try:
             with patience or trio.CancelScope() as waiting:
@@ -154,6 +162,7 @@ class Serving(NamedTuple):
     async def run(self) -> None:
         """Run all services until cancelled. All runners have ended when this returns."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow_activity, self.this_node, self._is_active, name="dormancy")
             nursery.start_soon(self.seats.run, name="seats")
             nursery.start_soon(self.planner_client.repairs.run, name="repairs")
             nursery.start_soon(self.planner_client.placing.run, name="placements for requests")

@@ -24,6 +24,7 @@ from meshinfer.base.errors import (
     UnknownModel,
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.ticks import Dormancy
 from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.models.forms import pinned_in
@@ -148,6 +149,8 @@ class ThisNode:
     """The ids that this mesh had before nodes were removed from it."""
     has_same_vocabulary: Callable[[ModelId, ModelId], Awaitable[bool]] | None = None
     """Fetches and compares the tokenizers of two models. Raises as `model_path` does."""
+    dormancy: Dormancy = field(default_factory=Dormancy)
+    """It slows this node's loops down only if their tasks descend from a call of `base.ticks.begin_ticks` with it."""
 
     async def seat_path(
         self,
@@ -260,6 +263,12 @@ class ThisNode:
     def instances(self) -> tuple[Instance, ...]:
         topology = self.mesh.topology()
         return instances(topology, self.unseen_nodes.strangers(topology, trio.current_time()))
+
+    async def until_placed(self) -> None:
+        """Wait until the view has an instance. Loops that poll instances call this, so that they rest without one."""
+        watch = self.mesh.changes()
+        while not any(card.seats for card in self.mesh.topology().nodes):
+            await watch.changed()
 
     def instance(self, instance_id: InstanceId, epoch: int | None = None) -> Instance | None:
         """The instance in its newest epoch. None if it is not in the view, or if that is not the given `epoch`."""

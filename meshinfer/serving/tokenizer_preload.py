@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError
@@ -52,6 +53,15 @@ async def load_tokenizers_ahead(
             except MeshinferError as error:  # the first request tries again, and reports it
                 log.debug("the tokenizer of %s is not loaded ahead: %s", model_id, error)
         await watch.changed()
+
+
+async def served_directories(this_node: ThisNode, text_directory: Callable[[ModelId], Awaitable[Path]]) -> set[Path]:
+    """The tokenizer directories of the models that the mesh serves."""
+    directories: set[Path] = set()
+    for model_id in _served_nearby(this_node):
+        with suppress(MeshinferError):
+            directories.add(await text_directory(model_id))
+    return directories
 
 
 def _served_nearby(this_node: ThisNode) -> frozenset[ModelId]:

@@ -337,7 +337,7 @@ class Cluster:
     async def _run(self, node: SimNode, *, task_status: TaskStatus[None]) -> None:
         try:
             with node.transport.process:
-                begin_ticks()
+                begin_ticks(node.serving.this_node.dormancy)
                 async with trio.open_nursery() as nursery:
                     node.nursery = nursery
                     await nursery.start(node.transport.run)

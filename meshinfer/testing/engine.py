@@ -28,7 +28,7 @@ from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize, Sampler
 from meshinfer.pipeline.caching.disk_cache import DiskCache
-from meshinfer.pipeline.connections.agent_connection import HEARTBEAT_SECONDS
+from meshinfer.pipeline.connections.agent_connection import HEARTBEAT_SECONDS, SLOW_HEARTBEAT_SECONDS
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.mailbox import Broken, Opened
 from meshinfer.pipeline.embedder_loop import EmbedderLoop
@@ -72,6 +72,7 @@ from meshinfer.wire.runner_control import (
     Rebind,
     RunnerFailed,
     RunnerMessage,
+    SlowHeartbeats,
     StopRunner,
     TakeConnection,
 )
@@ -272,7 +273,8 @@ class FakeRunner:
         self._inbox_send, self._inbox = trio.open_memory_channel[LoadSeat | DialChannel | Rebind](64)
         self._outbox_send, self._outbox = trio.open_memory_channel[RunnerMessage](1024)
         self._nursery: trio.Nursery | None = None
-        self._hangs = self._is_frozen = False
+        self._hangs = self._is_frozen = self._has_slow_heartbeats = False
+        self._pause = trio.CancelScope()
         self._started_at = shared_time()
         self._started_here_at = trio.current_time()
 
@@ -419,6 +421,9 @@ class FakeRunner:
                     self._seat = message
                     self._say(Listening(self.port, b"fake"))
                     self._nursery.start_soon(self._thread.run, partial(self._work, message))
+                case SlowHeartbeats():
+                    self._has_slow_heartbeats = message.is_on
+                    self._pause.cancel()
                 case Rebind():
                     assert self._seat is not None
                     self._seat = self._seat.rebound(message)
@@ -429,7 +434,8 @@ class FakeRunner:
 
     async def _beat(self) -> None:
         while not self.dead:
-            await trio.sleep(HEARTBEAT_SECONDS)
+            with trio.CancelScope() as self._pause:
+                await trio.sleep(SLOW_HEARTBEAT_SECONDS if self._has_slow_heartbeats else HEARTBEAT_SECONDS)
             await self._fabric.moves(self.node_id)
             if not self._is_frozen:
                 self._say(self._counters.heartbeat_with(resident_bytes=1000, peak_process_bytes=0))

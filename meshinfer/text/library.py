@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -71,6 +71,11 @@ class TextLibrary:
             self._drop(key)
         self._preloaded = directory
         await self._loaded(directory)
+
+    def keep_only(self, directories: Collection[Path]) -> None:
+        """Drop all other models. The process of a dropped tokenizer ends with the last request that uses it."""
+        for key in [key for key in self._models if key[0] not in directories]:
+            self._drop(key)
 
     async def _loaded(self, directory: Path) -> TextSide:
         checked_at, written_ns = self._checked.get(directory, (-math.inf, 0))

@@ -497,6 +497,10 @@ class NodeCard:
     """What `warning` is about (`wire.warning_topics`). Releases up to 0.6.0 leave it empty."""
     protocol_level: Count = field(default=0, kw_only=True)
     """The `PROTOCOL_LEVEL` of the node's release. Each level includes the capabilities of the lower ones."""
+    is_idle: bool = field(default=False, kw_only=True)
+    """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`serving.dormancy`)."""
+    is_dormant: bool = field(default=False, kw_only=True)
+    """Whether the node repeats its card only rarely, and its memory figures may be stale."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

@@ -38,7 +38,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.base.ticks import next_tick
+from meshinfer.base.ticks import move_on_at_tick
 from meshinfer.system.async_processes import kill_child, receive_message, send_message, start_child
 from meshinfer.system.network.sockets import LIMITS_ONLY_SENT_PACKETS, listen_locally, own_host_towards
 from meshinfer.system.processes import DEVNULL, SOCKET_ARGUMENT, module_command
@@ -343,7 +343,7 @@ class Router:
         """
         own, packet_bytes, failures = own_host_towards(present), self.packet_limits.of(present), 0
         while True:
-            with trio.move_on_at(next_tick(MOVE_POLL_SECONDS)):
+            with move_on_at_tick(MOVE_POLL_SECONDS):
                 await self._open_channels.park()
             host = (self.host_in_use(peer) or "").partition("%")[0]
             is_resized = self.packet_limits.of(present) != packet_bytes

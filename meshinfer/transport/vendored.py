@@ -9,10 +9,11 @@ wheel (`scripts/bundled.py`); an editable installation gets the files in its clo
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError
@@ -64,17 +65,26 @@ def require_libp2p() -> None:
 
 
 @contextmanager
-def without_requests() -> Generator[None]:
-    """Stub out `requests` while libp2p is imported, unless it is loaded already.
-
-    libp2p uses it only for AutoTLS and its metrics. It would keep chardet in an idle agent, and take 0.1 s to import.
-    """
-    is_stubbed = sys.modules.setdefault("requests", Absent) is Absent  # type: ignore[arg-type]
+def _stubbed(stubs: Mapping[str, object]) -> Generator[None]:
+    """Make imports within the block find these stubs. Imports before and after it get the real modules."""
+    real = {name: sys.modules[name] for name in stubs if name in sys.modules}
+    sys.modules.update(stubs)  # type: ignore[arg-type]
     try:
         yield
     finally:
-        if is_stubbed:
-            del sys.modules["requests"]
+        for name in stubs:
+            del sys.modules[name]
+        sys.modules.update(real)
+
+
+def without_requests() -> AbstractContextManager[None]:
+    """Stub out the HTTP, WebSocket and QUIC libraries while libp2p is imported. They would take 5 MiB in every agent.
+
+    libp2p uses them only for AutoTLS, its metrics and transports other than TCP.
+    """
+    websockets = "trio_websocket", "websockets.legacy.server", "websockets.server"
+    quic = ("aioquic.quic", *(f"aioquic.quic.{name}" for name in ("configuration", "connection", "events", "packet")))
+    return _stubbed(dict.fromkeys(("requests", "libp2p.security.tls.autotls.acme", *websockets, *quic), Absent))
 
 
 class _NoResolver:
@@ -83,21 +93,11 @@ class _NoResolver:
     def __init__(self, **_named: object) -> None: ...
 
 
-@contextmanager
-def without_resolvers() -> Generator[None]:
-    """Stub out the DNS resolvers while libp2p is imported.
+def without_resolvers() -> AbstractContextManager[None]:
+    """Stub out the modules that use dnspython while libp2p is imported. It would take 7 MiB in every agent.
 
-    Other users of dnspython and multiaddr keep the real classes.
-
-    libp2p builds dnspython's resolvers on import and for each swarm. They raise if resolv.conf is missing, is malformed
-    or names no server, or if the host's name is not a valid DNS name.
+    libp2p also builds dnspython's resolvers on import and for each swarm. They raise if resolv.conf is missing, is
+    malformed or names no server, or if the host's name is not a valid DNS name.
     """
-    import dns.resolver  # noqa: PLC0415 - `--version` imports this module too
-    import multiaddr.resolvers  # noqa: PLC0415
-
-    real = dns.resolver.Resolver, multiaddr.resolvers.DNSResolver
-    dns.resolver.Resolver = multiaddr.resolvers.DNSResolver = _NoResolver
-    try:
-        yield
-    finally:
-        dns.resolver.Resolver, multiaddr.resolvers.DNSResolver = real
+    resolvers = SimpleNamespace(DNSResolver=_NoResolver)
+    return _stubbed({"multiaddr.resolvers": resolvers, "libp2p.security.tls.autotls.broker": Absent})

@@ -163,6 +163,13 @@ class GiveWay:
 
 
 @dataclass(frozen=True, slots=True)
+class SlowHeartbeats:
+    """Notifies a runner whether its agent is dormant, and so does not expect frequent heartbeats."""
+
+    is_on: bool
+
+
+@dataclass(frozen=True, slots=True)
 class FilesStored:
     """Reports that all of the seat's files are on this node.
 
@@ -192,6 +199,7 @@ AgentMessage = (
     | TakeConnection
     | ClearCache
     | GiveWay
+    | SlowHeartbeats
 )
 
 # --- runner → agent -----------------------------------------------------------------------------
@@ -376,6 +384,7 @@ AGENT_MESSAGES = Registry(
     PrepareEngine,
     ClearCache,
     GiveWay,
+    SlowHeartbeats,
 )
 RUNNER_MESSAGES = Registry(
     Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken

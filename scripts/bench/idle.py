@@ -1,26 +1,22 @@
-"""What an idle agent costs: CPU, memory, file descriptors, threads and network traffic, over some minutes.
+"""What a dormant agent costs, beside Ollama and an agent that stays awake, and how much later its first token comes.
 
-    python -m scripts.bench.idle [--seconds 60] [--nodes 3] [--seats 3]
+    python -m scripts.bench.idle [--seconds 120] [--nodes 3] [--seats 3] [--rounds 5]
 
-An idle agent still pings: one small call per pair of neighbours each half second, so that a lost node is noticed within one. It
-also announces itself every four seconds, and checks that its event loop runs. Each small message through a call, Yamux, Noise
-and trio takes 0.15 to 0.3 ms at each end.
+All servers run at the same time. The figures of a server include its child processes. A wake is a voluntary context
+switch of any of its threads. Memory is the sum of the resident sets, so shared pages count once for each process.
+The table has the median and the range over the agents and over two halves of the run. It needs Linux.
 
-Expected for an agent with n neighbours, per second: 2n pings in and out, with as many answers; n/4 announcements, each from up to
-four neighbours (3 ms, most of it in libp2p); a dozen timers. For n = 4 that is 4 + 3 + 3 ms, 1 % of a core. An idle runner sends
-four heartbeats a second.
-
-Memory is read after a warm-up and at the end. Its growth per hour means little if the run was shorter than ten minutes.
-The table has the median and the range of the agents; the growth of memory, descriptors and threads goes to stderr.
+The agents become dormant after 10 s instead of 60, which shortens the run. Each first token follows a pause in which
+the mesh has become dormant. The mesh that stays awake has the same pause.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
-import subprocess
 import tempfile
 import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,136 +24,123 @@ import psutil
 
 from scripts.bench import assets
 from scripts.bench.tables import header, note, row, spread
-from tests.e2e.mesh import local_mesh
+from tests.e2e.mesh import MODEL, LocalMesh, client, local_mesh
+from tests.real_ollama import serving_ollama
 
 LAYERS = 30
 """Number of layers of the small model: a multiple of each --seats."""
-WARM_UP_SECONDS = 60.0
-"""Excludes imports, the first gossip, and the first measurement of each link, whose buffers stay in the heap."""
 NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta")
+DORMANT_SECONDS = 10
+PAUSE_SECONDS = 30.0
+"""Time for a mesh to become dormant, and for the repeated announcements of that change to end."""
+CALM_SHARE = 0.1
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One agent at one moment."""
+    """One server, with its child processes, at one moment."""
 
     at: float
     cpu_seconds: float
-    runner_cpu_seconds: float
-    """Of all its runners, including the spare one."""
-    rss_bytes: int
-    file_descriptors: int
-    threads: int
-    wire_bytes: int | None
-    """Sent over its open TCP connections; None without the program `ss`."""
-
-
-@dataclass(frozen=True)
-class Idle:
-    """The result for one agent."""
-
-    name: str
-    cpu_percent_of_core: float
-    runner_percent_of_core: float
-    rss_mib: float
-    rss_mib_per_hour: float
-    file_descriptors: int
-    file_descriptors_grown: int
-    threads: int
-    threads_grown: int
-    wire_bytes_per_second: float | None
+    wakes: dict[str, int]
+    """Voluntary context switches by thread."""
+    resident_bytes: int
 
 
 def sample(pid: int) -> Sample:
-    process = psutil.Process(pid)
-    runners = [child.cpu_times() for child in process.children()]
-    with process.oneshot():
-        cpu = process.cpu_times()
-        return Sample(
-            time.monotonic(),
-            cpu.user + cpu.system,
-            sum(used.user + used.system for used in runners),
-            process.memory_info().rss,
-            process.num_fds(),
-            process.num_threads(),
-            wire_bytes(pid),
-        )
+    server = psutil.Process(pid)
+    cpu_seconds, resident_bytes, wakes = 0.0, 0, dict[str, int]()
+    for process in (server, *server.children(recursive=True)):
+        with suppress(psutil.Error):
+            cpu_seconds += sum(process.cpu_times()[:4])  # includes children that have ended
+            resident_bytes += process.memory_info().rss
+            for thread in Path(f"/proc/{process.pid}/task").iterdir():
+                with suppress(OSError):
+                    status = (thread / "status").read_text(encoding="utf-8")
+                    wakes[thread.name] = int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+    return Sample(time.monotonic(), cpu_seconds, wakes, resident_bytes)
 
 
-def wire_bytes(pid: int) -> int | None:
-    if shutil.which("ss") is None:
-        return None
-    listing = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=False).stdout
-    total = 0
-    for line in listing.splitlines():
-        if f"pid={pid}," in line:
-            total += sum(int(word[11:]) for word in line.split() if word.startswith("bytes_sent:"))
-    return total
+def costs(pairs: Sequence[tuple[Sample, Sample]]) -> tuple[str, str, str]:
+    """The cells for CPU time, wakes and memory, from samples at the start and the end of each period."""
 
+    def wakes(first: Sample, last: Sample) -> int:
+        return sum(count - first.wakes.get(thread, 0) for thread, count in last.wakes.items())
 
-def compare(name: str, first: Sample, last: Sample) -> Idle:
-    seconds = last.at - first.at
-    wire = None
-    if first.wire_bytes is not None and last.wire_bytes is not None:
-        wire = round((last.wire_bytes - first.wire_bytes) / seconds, 1)
-    return Idle(
-        name,
-        cpu_percent_of_core=round(100 * (last.cpu_seconds - first.cpu_seconds) / seconds, 2),
-        runner_percent_of_core=round(100 * (last.runner_cpu_seconds - first.runner_cpu_seconds) / seconds, 2),
-        rss_mib=round(last.rss_bytes / 2**20, 1),
-        rss_mib_per_hour=round((last.rss_bytes - first.rss_bytes) / 2**20 * 3600 / seconds, 2),
-        file_descriptors=last.file_descriptors,
-        file_descriptors_grown=last.file_descriptors - first.file_descriptors,
-        threads=last.threads,
-        threads_grown=last.threads - first.threads,
-        wire_bytes_per_second=wire,
+    return (
+        spread((100 * (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at) for first, last in pairs), 2),
+        spread(wakes(first, last) / (last.at - first.at) for first, last in pairs),
+        spread((last.resident_bytes / 2**20 for _, last in pairs), 0),
     )
+
+
+def first_token_seconds(url: str, number: int) -> float:
+    completions = client(url).chat.completions
+    question = f"{number}. Name a colour."
+    started = time.perf_counter()
+    with completions.create(
+        model=MODEL, messages=[{"role": "user", "content": question}], max_tokens=4, temperature=0, stream=True
+    ) as stream:
+        next(chunk for chunk in stream if chunk.choices[0].delta.content)
+        return time.perf_counter() - started
+
+
+def wait_for_calm() -> None:
+    """Wait until the speed probes of the new agents have ended, and their meshes have become dormant."""
+    while psutil.cpu_percent(interval=PAUSE_SECONDS) > 100 * CALM_SHARE:
+        note("the machine is still busy")
+    time.sleep(PAUSE_SECONDS)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--nodes", type=int, default=3, choices=range(1, len(NAMES) + 1))
-    parser.add_argument("--warm-up", type=float, default=WARM_UP_SECONDS)
-    parser.add_argument(
-        "--seats",
-        type=int,
-        default=0,
-        choices=(0, 1, 2, 3, 5),
-        help="number of agents with a part of the small model; 0: none",
-    )
+    parser.add_argument("--seconds", type=float, default=120.0)
+    parser.add_argument("--nodes", type=int, default=3, choices=range(2, len(NAMES) + 1))
+    parser.add_argument("--seats", type=int, default=3, choices=(1, 2, 3, 5), help="agents with layers of the model")
+    parser.add_argument("--rounds", type=int, default=5, help="first tokens on each mesh")
     chosen = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        assets.pulled()
-        names = NAMES[: chosen.nodes]
-        with local_mesh(Path(directory), assets.STORE, names) as here:
-            pids = {name: here.agents[name].process.pid for name in names}
-            note(f"{chosen.nodes} agents: {pids}; warm-up {chosen.warm_up:g} s, then {chosen.seconds:g} s")
-            if chosen.seats:
-                here.place(names[0], chosen.seats, layers=dict.fromkeys(names[: chosen.seats], LAYERS // chosen.seats))
-            time.sleep(chosen.warm_up)
-            first = {name: sample(pid) for name, pid in pids.items()}
-            psutil.cpu_percent(interval=None)
-            time.sleep(chosen.seconds)
-            load = psutil.cpu_percent(interval=None)
-            for name, agent in here.agents.items():
-                if agent.process.poll() is not None:
-                    raise SystemExit(f"{name} has ended:\n{agent.log()[-3000:]}")
-            results = [compare(name, first[name], sample(pid)) for name, pid in pids.items()]
-    note(f"the machine was {load:.0f} % busy")
-    for each in results:
-        note(
-            f"{each.name}: {each.rss_mib_per_hour:+.1f} MiB an hour, {each.file_descriptors} descriptors "
-            f"({each.file_descriptors_grown:+d}), {each.threads} threads ({each.threads_grown:+d})"
-        )
-    header(f"{chosen.nodes} idle agents", "agent, % of a core", "its runners, % of a core", "agent, MiB", "sent, KB/s")
-    row(
-        f"SmolLM2-135M on {chosen.seats} of them" if chosen.seats else "no model",
-        spread(each.cpu_percent_of_core for each in results),
-        spread(each.runner_percent_of_core for each in results),
-        spread((each.rss_mib for each in results), 0),
-        spread(each.wire_bytes_per_second / 1000 for each in results if each.wire_bytes_per_second is not None),
-    )
+    assets.pulled()
+    names = NAMES[: chosen.nodes]
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+
+        def start(label: str, agents: tuple[str, ...], dormant_seconds: int) -> LocalMesh:
+            (home := Path(directory, label)).mkdir()
+            setting = f"dormant_after_seconds={dormant_seconds}"
+            return stack.enter_context(local_mesh(home, assets.STORE, agents, "--set", setting))
+
+        stack.enter_context(serving_ollama(Path(directory)))
+        servers = {"Ollama": [each.pid for each in psutil.Process().children() if each.name() == "ollama"]}
+        loaded, awake = start("loaded", names, DORMANT_SECONDS), start("awake", names, 0)
+        for mesh in (loaded, awake):
+            mesh.place(names[0], chosen.seats, layers=dict.fromkeys(names[: chosen.seats], LAYERS // chosen.seats))
+            first_token_seconds(mesh.url(names[0]), 0)
+        meshes = {
+            "dormant, alone": start("alone", names[:1], DORMANT_SECONDS),
+            f"dormant, one of {len(names)}": start("empty", names, DORMANT_SECONDS),
+            "the same, with SmolLM2-135M loaded": loaded,
+            "the same, awake": awake,
+        }
+        servers |= {label: [each.process.pid for each in mesh.agents.values()] for label, mesh in meshes.items()}
+        wait_for_calm()
+        samples = {pid: [sample(pid)] for pids in servers.values() for pid in pids}
+        for _ in range(2):
+            time.sleep(chosen.seconds / 2)
+            for pid, taken in samples.items():
+                taken.append(sample(pid))
+        header("without requests", "% of a core", "wakes a second", "MiB")
+        for label, pids in servers.items():
+            row(label, *costs([(samples[pid][half], samples[pid][half + 1]) for pid in pids for half in range(2)]))
+
+        waits = {"dormant": list[float](), "awake": list[float]()}
+        for number in range(1, chosen.rounds + 1):
+            time.sleep(PAUSE_SECONDS * (number > 1))
+            for label, mesh in (("dormant", loaded), ("awake", awake)):
+                waits[label].append(first_token_seconds(mesh.url(names[0]), number))
+                time.sleep(2)  # the request's KV cache is still being stored
+        print()
+        header(f"SmolLM2-135M on {chosen.seats} nodes", "first token, s")
+        for label, seconds in waits.items():
+            row(label, spread(seconds, 2))
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.modelfile import UNUSED_PARAMETERS, WEIGHTS_ONLY, Modelfile, parse_modelfile, sized_renderer
-from meshinfer.models.sources.choice import is_path
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.versions import lineage_in
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings

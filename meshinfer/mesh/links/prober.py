@@ -26,7 +26,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.base.ticks import next_tick
+from meshinfer.base.ticks import move_on_at_tick
 from meshinfer.base.units import KIB, format_bytes, format_seconds
 from meshinfer.mesh.links.coordinates import OwnCoordinate
 from meshinfer.mesh.links.path_estimate import RTT_NOISE_SECONDS, is_far_shorter
@@ -139,7 +139,7 @@ class LinkProber:
                 try:
                     while True:
                         self._update(nursery, trio.current_time())
-                        with trio.move_on_at(next_tick(LOOK_SECONDS)):
+                        with move_on_at_tick(LOOK_SECONDS):
                             await self._probe_ended.wait()
                         self._probe_ended = trio.Event()
                 finally:

@@ -26,7 +26,7 @@ from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
 from meshinfer.models.sources.gguf import GgufSource
-from meshinfer.models.sources.hub_address import HUB_PREFIXES, is_tagged, repository_of
+from meshinfer.models.sources.hub_address import is_path, repository_of
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.ollama_store import OllamaModel, ollama_models_in, read_ollama_manifest
@@ -34,7 +34,7 @@ from meshinfer.models.sources.other_stores import OLLAMA, find_model, has_moved
 from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
-from meshinfer.system.file_names import is_absolute, is_native_path, typed_path
+from meshinfer.system.file_names import is_absolute, typed_path
 
 _REVISION = re.compile(r"[/\\]snapshots[/\\][0-9a-f]{40}")
 
@@ -76,15 +76,6 @@ class SharingSource(Source, Protocol):
     def share(self, directory: Path) -> HubCopy | None:
         """Share the verified model in `directory` with other programs, without copying it. Returns the added files."""
         ...
-
-
-def is_path(what: str) -> bool:
-    """Whether `what` has the form of a path. `owner/name` does not, even if such a directory exists."""
-    if is_native_path(what):
-        return True
-    if "://" in what or what.casefold().startswith(HUB_PREFIXES) or is_tagged(what):
-        return False
-    return what.startswith(("/", "./", "../", "~")) or what in {".", ".."} or what.casefold().endswith((".gguf", "/"))
 
 
 def locate(what: str, store: ModelStore, as_id: str | None, *, local: bool) -> tuple[ModelId, str]:

@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 from meshinfer.base.display import without_login
 from meshinfer.base.errors import BadInput
 from meshinfer.models.sources.quantisations import quantisation_of, tag_of_file, with_tag
+from meshinfer.system.file_names import is_native_path
 from meshinfer.system.terminal import program_word
 
 _HUB_HOSTS = ("huggingface.co", "www.huggingface.co", "hf.co")
@@ -24,6 +25,15 @@ _ADDRESS = re.compile(
 
 _TAGGED = re.compile(r"\w[\w.-]*/[\w.-]+:[\w./+-]+")
 """How llama.cpp and Ollama name one GGUF model of a repository: `owner/name:Q8_0`, or `owner/name:FILE.gguf`."""
+
+
+def is_path(what: str) -> bool:
+    """Whether `what` has the form of a path. `owner/name` does not, even if such a directory exists."""
+    if is_native_path(what):
+        return True
+    if "://" in what or what.casefold().startswith(HUB_PREFIXES) or is_tagged(what):
+        return False
+    return what.startswith(("/", "./", "../", "~")) or what in {".", ".."} or what.casefold().endswith((".gguf", "/"))
 
 
 def repository_of(text: str) -> str:

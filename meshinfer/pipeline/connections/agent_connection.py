@@ -20,10 +20,15 @@ from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.system.network.sockets import EXIT_DISCARDS_SENT_DATA
 from meshinfer.system.processes import MessageSocket
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
-from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage
+from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage, SlowHeartbeats
 
 HEARTBEAT_SECONDS = 0.25
 """Heartbeat interval. Raising it delays the detection of silent and hung runners (`serving.seats.runner_progress`)."""
+SLOW_HEARTBEAT_SECONDS = 10.0
+"""Heartbeat interval while the agent is dormant.
+
+Heartbeats continue so that their code is not paged out: the agent takes a runner for frozen if it is slow to resume them.
+"""
 LAST_WORDS_SECONDS = 1.0
 """How long an exiting runner waits for its queued messages to be sent. It then exits even if they are unsent."""
 _OUTBOX_MESSAGES = 1024
@@ -42,6 +47,7 @@ class AgentConnection:
         self._outbox: queue.Queue[RunnerMessage | None] = queue.Queue(_OUTBOX_MESSAGES)
         self._exit_code = 0
         self._sends_heartbeats = False
+        self._heartbeat_seconds = HEARTBEAT_SECONDS
 
     def start(self, handle: Callable[[AgentMessage], None]) -> None:
         """Start both threads; `handle` is called on the reader thread with each message."""
@@ -77,20 +83,25 @@ class AgentConnection:
     def _read(self, handle: Callable[[AgentMessage], None]) -> None:
         try:
             while True:
-                handle(AGENT_MESSAGES.decode(self._messages.recv_bytes()))
+                message = AGENT_MESSAGES.decode(self._messages.recv_bytes())
+                if isinstance(message, SlowHeartbeats):
+                    self._heartbeat_seconds = SLOW_HEARTBEAT_SECONDS if message.is_on else HEARTBEAT_SECONDS
+                    self.send(self._progress.heartbeat())  # also makes the writer thread apply the new interval
+                else:
+                    handle(message)
         except (EOFError, OSError, ProtocolError):  # the agent died, or the peer is not an agent: exit either way
             pass
         os._exit(0)
 
     def _write(self) -> None:
-        heartbeat_at = time.monotonic()
+        beaten_at = time.monotonic() - HEARTBEAT_SECONDS
         while True:
             try:
-                message = self._outbox.get(timeout=max(0.0, heartbeat_at - time.monotonic()))
+                message = self._outbox.get(timeout=max(0.0, beaten_at + self._heartbeat_seconds - time.monotonic()))
                 if message is None:
                     os._exit(self._exit_code)
             except queue.Empty:
-                heartbeat_at = time.monotonic() + HEARTBEAT_SECONDS
+                beaten_at = time.monotonic()
                 if not self._sends_heartbeats:
                     continue
                 message = self._progress.heartbeat()

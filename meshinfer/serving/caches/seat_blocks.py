@@ -84,6 +84,8 @@ class SeatBlocks:
     async def run(self) -> None:
         async with trio.open_nursery() as self._nursery:
             while True:
+                if not (self._jobs or self._settled):
+                    await self._node.until_placed()
                 await sleep_to_tick(LOOK_SECONDS)
                 self._poll()
 

@@ -25,7 +25,7 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.polling import wait_until
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import own_dormancy, sleep_to_tick
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.config import Settings
 from meshinfer.models.engine_crashes import job_error
@@ -290,7 +290,8 @@ class NodeDevices:
                 await self._read_ram()
             await self._read_mlx_failures()
             self._announce()
-            await sleep_to_tick(LOOK_SECONDS)
+            if await own_dormancy().sleep_to_refresh(LOOK_SECONDS):
+                await self._read_ram()
 
     async def _list_devices(self, build: str) -> None:
         found, warning = await find_devices(self._ports.ask) if build else ((), None)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import psutil
 import trio
 
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import own_dormancy
 from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
 from meshinfer.system.hardware.cpu import descendants
@@ -76,10 +76,18 @@ class SteadyBytes:
     def is_changing(self) -> bool:
         return self._since is not None
 
+    def _is_near(self, reading: int) -> bool:
+        return abs(reading - self.value) <= max(NEWS_BYTES, NEWS_SHARE * self.value)
+
+    def take(self, reading: int) -> int:
+        """Like `read`, but accept a large change at once, because there are no recent readings to confirm it with."""
+        self.value, self._since = self.value if self._is_near(reading) else reading, None
+        return self.value
+
     def read(self, reading: int, now: float) -> int:
         """Record a reading, and return the filtered value."""
         rises = reading > self.value
-        if abs(reading - self.value) <= max(NEWS_BYTES, NEWS_SHARE * self.value):
+        if self._is_near(reading):
             self._since = None
         elif self._since is None or rises != (self._nearest > self.value):
             self._since, self._nearest = now, reading
@@ -212,8 +220,13 @@ class UsableMemory:
         settings = self._settings
         follows = settings.memory_limit_follows or not settings.memory_limit_bytes
         while True:
-            await sleep_to_tick(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
+            dormancy = own_dormancy()
+            was_dormant = await dormancy.sleep_to_refresh(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
             now = trio.current_time()
+            if was_dormant and not dormancy.is_dormant:
+                self._read_at = -math.inf
+            elif was_dormant and self._gpu_free and not any(self._heartbeats()):
+                continue  # a query would start a process, and would keep the GPU from powering down
             if follows:
                 await (self._read_gpu(self._gpu_free, now) if self._gpu_free else self._read_main_memory(now))
             card = self._card()
@@ -226,7 +239,8 @@ class UsableMemory:
                 follows=follows,
                 device_bytes=None if self._gpu_free else self._wired_limit() or self._metal_bytes,
             )
-            usable = self._usable.read(min(reading, self._got_bytes) if now < self._got_until else reading, now)
+            reading = min(reading, self._got_bytes) if now < self._got_until else reading
+            usable = self._usable.take(reading) if was_dormant else self._usable.read(reading, now)
             if usable != card.memory_usable_bytes:
                 self._announce(memory_usable_bytes=usable)
                 log.debug("this node now offers %s of memory", format_bytes(usable))

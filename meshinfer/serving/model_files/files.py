@@ -26,6 +26,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import format_bytes, format_layers
 from meshinfer.models.corrections import correct
 from meshinfer.models.formats.extras import require_extra
@@ -529,7 +530,8 @@ async def keep_spare_copies(
         scope.cancel()
 
     while True:
-        await trio.sleep(LOOK_SECONDS)
+        await this_node.until_placed()
+        await sleep_to_tick(LOOK_SECONDS)
         for instance in this_node.instances():
             placement = instance.placement
             if instance.state != "ready":

@@ -25,7 +25,7 @@ import trio
 from meshinfer.base.errors import FileInUse, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
-from meshinfer.base.ticks import next_tick
+from meshinfer.base.ticks import move_on_at_tick, sleep_to_tick
 from meshinfer.models.deletion import delete_here, has_own_models, readable_manifest
 from meshinfer.models.manifest import FollowedSource, Manifest
 from meshinfer.models.progress import ProgressObserver
@@ -129,7 +129,7 @@ class FollowedModels:
                 for model_id in due[:_CHECKS_PER_POLL]:
                     await self._check(model_id)
                 del due[:_CHECKS_PER_POLL]
-                with trio.move_on_at(next_tick(LOOK_SECONDS)):
+                with move_on_at_tick(LOOK_SECONDS):
                     async for change in self._to_update:
                         nursery.start_soon(self._update, *change)
 
@@ -167,7 +167,7 @@ class FollowedModels:
                     except (MeshinferError, OSError) as error:
                         log.warning("own models that are made from %s still need Ollama's file: %s", model_id, error)
                         failed_at[model_id] = trio.current_time()
-            await trio.sleep_until(next_tick(LOOK_SECONDS))
+            await sleep_to_tick(LOOK_SECONDS)
 
     async def wait_until_current(self, model_id: ModelId) -> bool:
         """Wait until an imported model matches its source in the other program's store, then return True.

@@ -23,6 +23,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.capacity.room import checked
 from meshinfer.planning.companions.auto_draft import (
@@ -132,6 +133,7 @@ class AutoDrafts:
         async with trio.open_nursery() as nursery:
             self._stored = stored = StoredDrafts(node, nursery)
             nursery.start_soon(self._note_settings)
+            watch = node.mesh.changes()
             while True:
                 cards = node.mesh.topology().nodes if node.own_card().speculates else ()
                 held = {(each.model_id, each.digest) for card in cards for each in (*card.models, *card.parts)}
@@ -147,7 +149,9 @@ class AutoDrafts:
                         tried.add(instance.instance_id)
                         nursery.start_soon(self._copy_ahead, stored, instance)
                 known, tried = held, tried & {each.instance_id for each in own}
-                await trio.sleep(LOOK_SECONDS)
+                if not own:  # otherwise poll, because the end of a session is not signalled
+                    await watch.changed()
+                await sleep_to_tick(LOOK_SECONDS)
 
     async def _note_settings(self) -> None:
         """Record which models run with speculative decoding off.

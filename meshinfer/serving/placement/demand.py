@@ -98,8 +98,11 @@ class Demand:
             takes_copies=settings.instances_per_model > 1,
         )
         async with trio.open_nursery() as tasks:
+            expires_at = math.inf
             while True:
-                await sleep_to_tick(LOOK_SECONDS)
+                with trio.move_on_at(expires_at):  # a dormant node's next tick would be late
+                    await sleep_to_tick(LOOK_SECONDS)
+                expires_at = math.inf
                 if self._this_node.is_draining or self._this_node.mesh.is_resuming():
                     self._queue_since.clear()
                     continue
@@ -125,6 +128,10 @@ class Demand:
                     elif self._needs_another(instance, instances, now):
                         self._retry_at[instance.placement.model_id] = now + RETRY_SECONDS
                         tasks.start_soon(self._add, instance, instances)
+                    else:
+                        expires_at = min(expires_at, now + max(LOOK_SECONDS, seconds - self._idle_seconds(instance)))
+                if not instances:
+                    await self._this_node.until_placed()
 
     def _has_queue(self, instance: Instance) -> bool:
         return not instance.placement.embedder and self._own_sessions(instance) > instance.placement.slots

@@ -28,6 +28,7 @@ from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.reports.unused_nodes import plan_within_disks
 from meshinfer.planning.search.settling import Settling, settled
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.dormancy import wake_mesh
 from meshinfer.serving.instances import Instance, is_ahead
 from meshinfer.serving.placement.failed_runners import BackOff, FailedRunners
 from meshinfer.serving.this_node import ThisNode
@@ -86,6 +87,7 @@ class NextPlacements:
         Raises:
             NoRoom: the model only fits with nodes whose runner failed repeatedly and whose back-off has not ended.
         """
+        await wake_mesh(self._this_node)
         now = trio.current_time()
         if old is not None:
             self.remember_failures(old)

@@ -43,6 +43,7 @@ from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.search.settling import Settling
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.dormancy import wake_mesh
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.last_placements import LastPlacements
@@ -119,6 +120,7 @@ class PlannerService:
         If no node has the model, the plans are those that will be possible when it has been pulled from the hub. With
         `pulls`, such a download is also assumed if the mesh lacks only some layers.
         """
+        await wake_mesh(self._this_node)
         card, on_hub = await self._this_node.card_for_plan(model_id)
         request = Place(model_id, workload, constraints, replaces=replaces)
         running = self._usable_instance(request)

@@ -57,6 +57,8 @@ class Helping:
             await sleep_to_tick(LOOK_SECONDS)
             if self._helping() or self._node.own_card().helps:
                 await self._review()
+            else:
+                await self._node.until_placed()
 
     async def ask(self, request: AskHelp) -> HelpReply:
         """Ask a seat's node, which may be this one, for a runner to help with a shared prefill.

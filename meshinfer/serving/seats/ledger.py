@@ -293,6 +293,11 @@ class SeatLedger:
         seats = [] if was_late else list(self._seats.values())
         return [effect for seat in seats for effect in self._enforce(seat, seat.check_runner(now), now)]
 
+    def woke(self, now: float) -> None:
+        """Measure the silence of all runners from `now`, because this node has been dormant."""
+        for seat in self._seats.values():
+            seat.runner = replace(seat.runner, watch=seat.runner.watch.woken(now))
+
     def unreachable_channels(self, out_of_reach: AbstractSet[NodeId], now: float) -> list[tuple[SeatKey, ChannelLost]]:
         """Find the channels on which a runner is waiting for a neighbour whose node is unreachable.
 

@@ -28,6 +28,8 @@ class DeviceHistory:
 
     def __init__(self) -> None:
         self._checked_at, self._overslept_seconds = math.inf, 0.0
+        self.period_seconds = 0.0
+        """The planned gap until the next runner check, which is long on a dormant node."""
         self._good_steps = Counter[tuple[str, ...]]()
         """Successful steps since the last fault, for each set of devices (`HeldRunner.devices`)."""
 
@@ -45,7 +47,7 @@ class DeviceHistory:
         On Windows the monotonic clock keeps running in suspend, so a long gap between runner checks counts as a
         suspend.
         """
-        late_seconds = now - self._checked_at
+        late_seconds = now - self._checked_at - self.period_seconds
         return suspended_seconds() + self._overslept_seconds + (late_seconds if late_seconds > _SUSPEND_SECONDS else 0)
 
     def fault(self, held: HeldRunner, what: str, now: float, reason: str = "") -> RunnerFault:

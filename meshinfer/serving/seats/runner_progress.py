@@ -224,6 +224,10 @@ class RunnerProgress:
         """Count a check that was on time."""
         return replace(self, silent_looks=self.silent_looks + 1, idle_looks=self.idle_looks + 1)
 
+    def woken(self, now: float) -> RunnerProgress:
+        """Forget the long gaps between the heartbeats of a dormant node."""
+        return replace(self, heard_at=now, silent_looks=0, longest_gap_seconds=0.0)
+
     def is_silent(self, now: float, factor: float = 1.0) -> bool:
         factor = max(factor, LOADING_FACTOR) if self.is_encoding else factor
         allowed_seconds = max(SILENT_SECONDS, SILENT_FACTOR * self.longest_gap_seconds)

@@ -23,7 +23,7 @@ import trio
 
 from meshinfer.base.errors import ERRORS_BY_CODE, EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import own_dormancy, sleep_to_tick, tick_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
@@ -40,7 +40,7 @@ from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.serving.seats.seat_states import ROLES
-from meshinfer.serving.seats.spare_runner import SpareRunner
+from meshinfer.serving.seats.spare_runner import REFILL_SECONDS, SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import MAIN_POOL
@@ -62,6 +62,7 @@ from meshinfer.wire.runner_control import (
     OriginGone,
     RunnerFailed,
     RunnerMessage,
+    SlowHeartbeats,
 )
 
 log = logging.getLogger(__name__)
@@ -249,6 +250,7 @@ class SeatRunners:
                     self._auto_draft_path(files) if placement.auto_draft else self._draft_path(key, placement)
                 )
                 engine = placement.engine_of(placement.seats[key.seat_index])
+                self._this_node.dormancy.note_activity()
                 await self.may_start.wait()
                 attempt = await self._new_attempt(key, placement, [each for each in (path, draft_path) if each])
                 runner = await self.probe_gate.start(partial(self._spare.take, engine))
@@ -499,11 +501,18 @@ class SeatRunners:
         self._perform_soon(self._ledger.fail(held.key, why, trio.current_time(), at_once=True))
 
     async def _check_runners(self) -> None:
+        was_dormant = False
         async with trio.open_nursery() as notifying:
             while True:
+                self._history.period_seconds = tick_seconds(LOOK_SECONDS)
                 await sleep_to_tick(LOOK_SECONDS)
                 now = trio.current_time()
                 self._history.checked(now)
+                if (is_dormant := own_dormancy().is_dormant) != was_dormant:
+                    was_dormant = is_dormant
+                    self._ledger.woke(now)
+                    for held in self._held.values():
+                        notifying.start_soon(_send_to_runner, held.runner, SlowHeartbeats(is_dormant))
                 if effects := self._ledger.look_at_runners(now):
                     await self.perform(effects)
                 out_of_reach = self._this_node.mesh.out_of_reach()
@@ -539,7 +548,20 @@ class SeatRunners:
     def _may_start_spare(self) -> bool:
         """Whether a spare may start: a runner fits in free memory, and no running or imminent load would be slowed."""
         is_idle = all(report.state in {"ready", "cut"} and not report.loads for report in self._ledger.reports())
-        return self._wants_spare() and self._has_memory_for_runner() and is_idle and self.may_start.is_set()
+        may_start = self._wants_spare() and self._has_memory_for_runner() and is_idle and self.may_start.is_set()
+        return may_start and self._is_spare_useful()
+
+    def _is_spare_useful(self) -> bool:
+        """Whether a load is likely: this agent has just started, or a response runs that a failover might move here.
+
+        After a wake, the spare waits until the first token is out, because its start occupies a core.
+        """
+        node, woke_at = self._this_node, self._this_node.dormancy.woke_at
+        if woke_at == -math.inf:
+            return True
+        cards = node.mesh.topology().nodes
+        has_response = any(seat.sessions for card in cards for seat in card.seats)
+        return has_response and len(cards) > 1 and trio.current_time() >= woke_at + REFILL_SECONDS
 
     def _may_keep_spare(self) -> bool:
         """Whether to keep the spare runner: there is free memory for it, or a leased seat is about to use it.
@@ -551,7 +573,8 @@ class SeatRunners:
         return self._wants_spare() and (self._has_memory_for_runner() or is_leased)
 
     def _wants_spare(self) -> bool:
-        return self._this_node.settings.spare_runner and not self._this_node.own_card().paused
+        node = self._this_node
+        return node.settings.spare_runner and not node.own_card().paused and not node.dormancy.is_dormant
 
     def _has_memory_for_runner(self) -> bool:
         card = self._this_node.own_card()

@@ -22,6 +22,7 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.extra_slots import extra_slot_bytes
 from meshinfer.planning.planner import seat_memory
+from meshinfer.serving.dormancy import wake_node
 from meshinfer.serving.instances import Instance, instances
 from meshinfer.serving.seats.backups import Backups
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, StaleEpoch
@@ -155,6 +156,7 @@ class SeatService:
         key = SeatKey(lease.instance_id, lease.epoch, lease.seat_index)
         if self._this_node.is_draining and not self._ledger.has_layers_of(key, lease.placement):
             raise PeerLost(LEAVING, do="use another node")
+        await wake_node(self._this_node)
         own = self._this_node.own_card()
         self._ledger.limit_promises(own.memory_usable_bytes, {each.pool: each.usable_bytes for each in own.pools})
         try:

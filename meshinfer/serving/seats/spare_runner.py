@@ -1,8 +1,8 @@
 """Keeps one idle runner process ready for the next seat.
 
 Starting a runner takes about 2 s, nearly all of it Python importing MLX and mlx-lm. A spare has done that already. It
-is kept while there is free memory for it. It is not a seat: the mesh does not see it, and it is stopped as soon as its
-memory is reserved for a seat.
+is kept while there is free memory for it, until the node becomes dormant. It is not a seat: the mesh does not see it,
+and it is stopped as soon as its memory is reserved for a seat.
 
 The spare imports the engine that this node's latest seat used. A seat with a different engine starts a new runner,
 because the spare cannot unload its engine to release that memory and GPU.

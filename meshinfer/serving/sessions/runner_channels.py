@@ -30,6 +30,7 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.base.locks import Locks
+from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.reachability import report_unanswered_dial, while_within_reach
 from meshinfer.serving.seats.channels import SeatChannels
@@ -290,7 +291,7 @@ class RunnerChannels:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             while True:
-                await trio.sleep(IDLE_SECONDS / 4)
+                await sleep_to_tick(IDLE_SECONDS / 4)
                 for channels in list(self._open.values()):
                     if channels.sessions == 0 and trio.current_time() - channels.idle_since > IDLE_SECONDS:
                         await channels.aclose("they were not used")

@@ -194,6 +194,7 @@ class Sessions:
         assert self._embeddings is not None
         scope = self._running[request.session_id] = trio.CancelScope()
         self._embedding += 1
+        self._this_node.dormancy.note_activity()
         try:
             limits = self._limits(scope, request.model_id, settings.request_deadline_seconds)
             with self.idle_prefills.paused(), limits as progressed:
@@ -222,6 +223,7 @@ class Sessions:
         if nursery is None or self._is_drained or not (request.emitted_ids or request.takeover):
             ahead = sum(count for each, count in self._by_class.items() if each <= priority_class(request.priority))
             nursery = self._admit(ahead, self._this_node.settings.request_queue_limit)
+        self._this_node.dormancy.note_activity()
         events, scope, done = EventStream(EVENT_BUFFER), trio.CancelScope(), trio.Event()
         self._running[request.session_id] = scope
         self._by_class[priority_class(request.priority)] += 1

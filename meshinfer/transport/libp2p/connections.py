@@ -47,6 +47,7 @@ from libp2p.transport.upgrader import TransportUpgrader
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import move_on_at_tick, own_dormancy
 from meshinfer.system.network.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import WILDCARDS, with_scopes
 from meshinfer.transport.calls import read_exactly
@@ -357,6 +358,9 @@ class Connections:
             while not conn.is_closed:
                 bytes_before = link.tcp.bytes_read
                 is_newest = self.of(link.peer)[-1:] == [link]
+                if is_newest and own_dormancy().is_dormant:  # dormant nodes exchange a message only every few seconds
+                    with move_on_at_tick(self._silence_seconds):
+                        await conn.event_closed.wait()
                 for _ in range(1 if is_newest else SPARE_PATIENCE):
                     with trio.move_on_after(self._silence_seconds):
                         await conn.event_closed.wait()

@@ -32,6 +32,7 @@ from libp2p.stream_muxer.yamux.yamux import DEFAULT_WINDOW_SIZE, YamuxStream
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.locks import Locks
+from meshinfer.base.ticks import own_dormancy, sleep_to_tick
 from meshinfer.transport.vendored import PIN
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,7 @@ _ROUTER_NAMES = (
     *_ROUTER_TASKS,
     "equivocation_detection",
     "scorer",
+    "_maintain_mesh_quality",
     "_check_back_off",
     "_check_graft_flood_protection",
 )
@@ -88,7 +90,7 @@ def check_names(host: BasicHost, pubsub: Pubsub, router: GossipSub) -> None:
         (swarm, _SWARM_NAMES),
         (upgrader, _UPGRADER_NAMES),
         (getattr(upgrader, "security_multistream", None), ("secure_inbound", "secure_outbound")),
-        (getattr(swarm, "auto_connector", None), ("maybe_connect",)),
+        (getattr(swarm, "auto_connector", None), ("maybe_connect", "run_background_task")),
         (pubsub, _PUBSUB_NAMES),
         (router, _ROUTER_NAMES),
         (YamuxStream, ("_auto_tune_and_send_window_update",)),
@@ -165,10 +167,11 @@ def acknowledge_seldom(stream: INetStream) -> None:
 def remove_auto_connector(swarm: Swarm) -> None:
     """Stop the library from dialling addresses that peers put into their gossip. Membership decides whom to dial."""
 
-    async def connect_nobody() -> None:
+    async def connect_nobody(*_nursery: trio.Nursery) -> None:
         await trio.lowlevel.checkpoint()
 
     swarm.auto_connector.maybe_connect = connect_nobody
+    swarm.auto_connector.run_background_task = connect_nobody  # it would wake the agent every 5 s
 
 
 def remove_identify(host: BasicHost, swarm: Swarm) -> None:
@@ -197,6 +200,7 @@ def harden_pubsub(pubsub: Pubsub, router: GossipSub) -> None:
     _remember_subscriptions(pubsub)
     _skip_duplicates(pubsub)
     _accept_all_members(router)
+    _slow_dormant_heartbeats(router)
     # Shrink this cache. The library keeps 1000 messages with their parse buffers, which made an idle agent in a mesh of
     # three grow by 14 MiB an hour (measured).
     router.equivocation_detection = _Latest(REMEMBERED_MESSAGES)
@@ -224,6 +228,21 @@ def _accept_all_members(router: GossipSub) -> None:
     router.scorer = None
     router._check_back_off = must_wait  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     router._check_graft_flood_protection = may_ask  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def _slow_dormant_heartbeats(router: GossipSub) -> None:
+    """Extend each heartbeat of a dormant node to its next tick.
+
+    A longer `heartbeat_interval` would not end when the node wakes, so a new peer would wait for its first gossip.
+    """
+    last_step = router._maintain_mesh_quality  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+    async def finish_heartbeat(topic: str) -> None:
+        await last_step(topic)
+        if own_dormancy().is_dormant:
+            await sleep_to_tick(router.heartbeat_interval)
+
+    router._maintain_mesh_quality = finish_heartbeat  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 class _Latest(dict[bytes, rpc_pb2.Message]):
