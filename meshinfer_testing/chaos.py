@@ -33,6 +33,8 @@ FREED_SECONDS = 12.0
 back (`serving.seats.held_runner`)."""
 LEAST_SLEEP_SECONDS = 10.0
 """Between two wakes of a closed Mac."""
+UNNOTICED_SECONDS = 8.0
+"""A dormant mesh notices a silent node within this time."""
 WAKES = (2, 12), (2, 29), (10, 29), (45, 80), (45, 120)
 """Their lengths and intervals in seconds."""
 
@@ -127,11 +129,12 @@ first, middle, last: the first, a middle and the last stage of the placement bef
 has taken over the first layer of the first lost seat, in a newer epoch. holder: any node with a seat. bystander: a node
 without a seat that is not the origin. backup: the node with the replica of the middle stage's blocks.
 """
-Moment = Literal["prefill", "first token", "token k", "repair", "placing"]
+Moment = Literal["prefill", "first token", "token k", "repair", "placing", "dormant"]
 """When the fault is made, relative to the first client's request.
 
 token k: at any token except the first and the last. repair: after the origin has noticed an earlier fault, before the
-session is open again. placing: between the first lease and the last commit of the next epoch, or just after.
+session is open again. placing: between the first lease and the last commit of the next epoch, or just after. dormant:
+up to `UNNOTICED_SECONDS` before any client asks, in a scenario that `is_dormant`.
 """
 
 
@@ -206,6 +209,8 @@ class Scenario:
     """The model is a mixture of experts with slow steps, so it can go on from a disk, and return during an answer."""
     is_measured: bool = False
     """Nodes probe their links and announce their speeds, so the model may move for speed."""
+    is_dormant: bool = False
+    """The mesh is dormant until the clients ask."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,6 +431,19 @@ def sleep_scenarios() -> tuple[Scenario, ...]:
         found.append(Scenario(f"asleep, spare memory: {name}", (fault,), outlasts=True))
         found.append(replace(dense, name=f"asleep, no spare memory: {name}", faults=(replace(fault, seconds=90.0),)))
     return tuple(found)
+
+
+def dormant_scenarios() -> tuple[Scenario, ...]:
+    """Faults hit a dormant mesh, or the response that wakes it. Only the simulation plays them."""
+    moments: tuple[Moment, ...] = ("dormant", "prefill", "token k")
+    parts: tuple[Part, ...] = ("first", "middle", "last", "planner")
+    lasting: tuple[Deed, ...] = ("kill", "leave", "kill runner", "freeze runner")
+    passing: tuple[Deed, ...] = ("stop", "cut off", "deafen", "mute")
+    faults = [Fault(*each) for each in product(lasting, parts[:3], moments)]
+    faults += [Fault(*each, seconds=20.0) for each in product(passing, parts, moments)]
+    return tuple(
+        Scenario(f"dormant: {each.deed} {each.part} at {each.moment}", (each,), is_dormant=True) for each in faults
+    )
 
 
 def memory_scenarios() -> tuple[Scenario, ...]:

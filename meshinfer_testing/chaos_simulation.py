@@ -54,6 +54,7 @@ from meshinfer_testing.chaos import (
     FREED_SECONDS,
     HOUR_SECONDS,
     PIPELINE,
+    UNNOTICED_SECONDS,
     Fault,
     Form,
     Outcome,
@@ -217,6 +218,8 @@ class _Run:
                 before.append(read_node(cluster, node))
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
+                if self.scenario.is_dormant:
+                    await self._become_dormant()
                 for index, (origin, count) in enumerate(self._clients()):
                     nursery.start_soon(self._client, index, origin, count)
                 nursery.start_soon(self._prelude)
@@ -351,10 +354,20 @@ class _Run:
         await cluster.until(lambda: all(len(node.transport.peers()) == count - 1 for node in cluster.nodes))
         await trio.sleep(PLACING_SECONDS)  # until all views have the new links
 
+    async def _become_dormant(self) -> None:
+        """Wait until all nodes are dormant and their announcements have slowed, then make the faults of that moment."""
+        nodes = self.cluster.nodes
+        await self.cluster.until(lambda: all(each.serving.this_node.dormancy.is_dormant for each in nodes), 120)
+        await trio.sleep(self.rng.uniform(20, 80))
+        for fault in self.scenario.faults:
+            if fault.moment == "dormant":
+                self._nursery.start_soon(self._do, fault)
+                await trio.sleep(self.rng.uniform(0, UNNOTICED_SECONDS))
+
     async def _prelude(self) -> None:
         """Make the faults whose moment does not depend on a token."""
         for fault in self.scenario.faults:
-            if fault.moment in {"first token", "token k"}:
+            if fault.moment in {"first token", "token k", "dormant"}:
                 continue
             with trio.move_on_after(PLACING_SECONDS * (2 if self.scenario.has_blocks else 1)) as waiting:
                 await self._moment_of(fault)

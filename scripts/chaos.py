@@ -65,6 +65,7 @@ from meshinfer_testing.chaos import (
     cache_scenarios,
     change_scenarios,
     disk_scenarios,
+    dormant_scenarios,
     firewall_scenarios,
     gap_scenarios,
     machine_scenarios,
@@ -403,6 +404,7 @@ def main() -> int:
         *gap_scenarios(),
         *disk_scenarios(),
         *sleep_scenarios(),
+        *dormant_scenarios(),
         *firewall_scenarios(),
         *change_scenarios(),
     )

@@ -34,6 +34,7 @@ from meshinfer_testing.chaos import (
     cache_scenarios,
     change_scenarios,
     disk_scenarios,
+    dormant_scenarios,
     faults_not_made,
     gap_scenarios,
     holder_now,
@@ -194,6 +195,15 @@ ASLEEP = {scenario.name: scenario for scenario in sleep_scenarios()}
 )
 def test_brief_wakes_keep_the_promises(name: str) -> None:
     outcome = play(ASLEEP[name], 0)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+DORMANT = {scenario.name.removeprefix("dormant: "): scenario for scenario in dormant_scenarios()}
+
+
+@pytest.mark.parametrize("name", slow_except(list(DORMANT), ["stop last at dormant", "freeze runner first at token k"]))
+def test_faults_in_a_dormant_mesh_keep_the_promises(name: str) -> None:
+    outcome = play(DORMANT[name], 0)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
