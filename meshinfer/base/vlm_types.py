@@ -7,7 +7,7 @@ each listed type with mlx-vlm, and fails if mlx-vlm has a type that is not class
 
 from __future__ import annotations
 
-GENERAL_TYPES = frozenset({
+_GENERAL_TYPES = frozenset({
     "aya_vision", "cohere2_moe", "cohere_compass", "deepseek_vl_v2", "deepseekocr", "deepseekocr_2", "dots_ocr", "ergo",
     "ernie4_5_moe_vl", "ernie5_5_moe", "falcon_ocr", "fastvlm", "flint", "glm4v", "glm4v_moe", "glm_ocr", "got",
     "granite4_vision", "granite_docling", "granite_vision", "hrm_text", "hunyuan_vl", "hy_v4", "idefics2", "inkling",
@@ -21,7 +21,7 @@ GENERAL_TYPES = frozenset({
 })  # fmt: skip
 """Each is the name of a package in `mlx_vlm.models`."""
 
-OWN_ATTENTION_TYPES = frozenset({
+_OWN_ATTENTION_TYPES = frozenset({
     "ernie5_5_moe", "hy_v4", "inkling", "longcat_flash_sparse", "minimax_m3", "mistral5", "mistral_large3",
     "mistral_large4", "omoikane", "raon1_mini", "xing4_0", "youtu_vl", "z1t", "zaya1_vl",
 })  # fmt: skip
@@ -37,7 +37,7 @@ REFUSED_TYPES = {
 }
 """Text generators of mlx-vlm that cannot run, each with the reason."""
 
-OTHER_NAMES = {
+_OTHER_NAMES = {
     "bunny-llama": "llava_bunny", "cohere2_vision": "aya_vision", "cohere2moe": "cohere2_moe",
     "granite-vision": "granite_vision", "granite4-vision": "granite4_vision", "inkling_mm_model": "inkling",
     "jvlm": "jina_vlm", "llava-qwen2": "llava_bunny", "llava_onevision2": "mage_vl", "llava_qwen2": "fastvlm",
@@ -50,14 +50,14 @@ OTHER_NAMES = {
 
 def vlm_package(model_type: str) -> str:
     """The name under which mlx-vlm looks for a config's `model_type`."""
-    return OTHER_NAMES.get(model_type.lower(), model_type.lower())
+    return _OTHER_NAMES.get(model_type.lower(), model_type.lower())
 
 
 def has_plain_attention(model_type: str) -> bool:
     """Whether this is a general type whose attention is MLX's fused operation alone."""
-    return vlm_package(model_type) in GENERAL_TYPES - OWN_ATTENTION_TYPES
+    return vlm_package(model_type) in _GENERAL_TYPES - _OWN_ATTENTION_TYPES
 
 
 def is_general(model_type: str) -> bool:
     """Whether mlx-vlm runs this `model_type` without an adapter."""
-    return vlm_package(model_type) in GENERAL_TYPES
+    return vlm_package(model_type) in _GENERAL_TYPES

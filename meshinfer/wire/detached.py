@@ -30,7 +30,7 @@ MAX_HOLDERS = 8
 _Count = Annotated[int, between(0, 2**53)]
 _Seconds = Annotated[float, finite(0)]
 _KeyId = Annotated[str, sized(0, 64)]
-PartDigest = Annotated[bytes, sized(16, 16)]
+_PartDigest = Annotated[bytes, sized(16, 16)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class JournalAck:
     received: _Count = 0
     usable: _Count = 0
     """The length up to which the holder has whole frames and their parts, and so could continue the request."""
-    wanted: Annotated[tuple[PartDigest, ...], sized(0, MAX_BATCH)] = ()
+    wanted: Annotated[tuple[_PartDigest, ...], sized(0, MAX_BATCH)] = ()
     is_read: bool = False
     """Whether a client has read the request since the previous acknowledgement."""
     passes_fork: bool = False

@@ -30,11 +30,11 @@ from meshinfer.serving.detached.requests import DetachedRequests, JournalWriter
 from meshinfer.wire.detached import RequestHeader
 from meshinfer.wire.requests import Waiting
 
-MAX_LINES = 50_000
+_MAX_LINES = 50_000
 WINDOW_SECONDS = 24 * 3600
 LINES_AT_ONCE = 40
 """Requests of one batch in flight. It exceeds an instance's most slots, because a queue makes the mesh add instances."""
-BATTERY_SECONDS = 300
+_BATTERY_SECONDS = 300
 """A batch runs on battery power only this long after its creation, which lets a small one finish."""
 READ_PARTS = 16
 _COMMIT_SECONDS = 1.0
@@ -54,8 +54,8 @@ _MOST_INTERRUPTIONS = 2
 """Limit for interruptions between two results. The request that waits for the memory may be one of the batch's own."""
 _FULL_SHARE = 0.9
 
-BatchStatus = Literal["validating", "in_progress", "completed", "failed", "expired", "cancelled"]
-SendLine = Callable[[RequestHeader, str, str, bytes], Awaitable[tuple[int, bytes]]]
+_BatchStatus = Literal["validating", "in_progress", "completed", "failed", "expired", "cancelled"]
+_SendLine = Callable[[RequestHeader, str, str, bytes], Awaitable[tuple[int, bytes]]]
 """Sends a request for a batch, with its id, route and body. Returns the status and the body of the response."""
 
 
@@ -73,7 +73,7 @@ class BatchHead:
 
 @dataclass(frozen=True, slots=True)
 class BatchProgress:
-    status: BatchStatus = "validating"
+    status: _BatchStatus = "validating"
     total: int = 0
     completed: int = 0
     failed: int = 0
@@ -139,7 +139,7 @@ class BatchJob:
         self,
         requests: DetachedRequests,
         writer: JournalWriter,
-        send: SendLine,
+        send: _SendLine,
         on_battery: Callable[[str], str],
         is_displaced: Callable[[str], bool],
         is_ready: Callable[[str], bool],
@@ -188,8 +188,8 @@ class BatchJob:
         async with aclosing(lines_in(self._requests, self._input)) as groups:
             async for lines in groups:
                 total += len(lines)
-        if total > MAX_LINES:
-            return "too_many_requests", f"the file has {total} requests, and a batch has at most {MAX_LINES}"
+        if total > _MAX_LINES:
+            return "too_many_requests", f"the file has {total} requests, and a batch has at most {_MAX_LINES}"
         if not total:
             return "empty_file", "the file has no requests"
         self._progress = BatchProgress("in_progress", total, started_at=int(time.time()))
@@ -250,7 +250,7 @@ class BatchJob:
 
     def _awaited_battery(self) -> str:
         """The name of a laptop on battery power for which the batch waits, or an empty string."""
-        is_new = time.time() < self._head.created_at + BATTERY_SECONDS
+        is_new = time.time() < self._head.created_at + _BATTERY_SECONDS
         return "" if is_new else self._on_battery(self._head.model_id)
 
     def _judge(self, line: BatchLine, status: int, body: bytes) -> _Setback | None:
@@ -344,7 +344,7 @@ class BatchJob:
             self._writer.note(Waiting("queued", 0.0, str(error)[:1024]))
             await trio.sleep(_RETRY_SECONDS[1] / 6)
 
-    def _end(self, status: BatchStatus, outcome: RequestOutcome) -> None:
+    def _end(self, status: _BatchStatus, outcome: RequestOutcome) -> None:
         last = replace(self._progress, status=status, ended_at=int(time.time()), lines=())
         self._writer.end(outcome, msgspec.msgpack.encode(last))
 

@@ -18,7 +18,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import MIB, format_bytes
 
 ENDPOINTS = ("/v1/chat/completions", "/v1/completions", RESPONSES, "/v1/embeddings")
-MAX_LINE_BYTES = 32 * MIB
+_MAX_LINE_BYTES = 32 * MIB
 """Size limit for one request, which is enough for several photos."""
 _MAX_ID_CHARACTERS = 512
 _DROPPED = ("stream", "stream_options", "background")
@@ -48,7 +48,7 @@ class LineSplitter:
         self._extend(rest)
 
     def _extend(self, piece: bytes) -> None:
-        self._line += piece[: max(0, MAX_LINE_BYTES + 8 - len(self._line))]
+        self._line += piece[: max(0, _MAX_LINE_BYTES + 8 - len(self._line))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +74,8 @@ class LineParser:
         def wrong(code: str, what: str, custom_id: str | None = None) -> BatchLine:
             return BatchLine(number, custom_id, error=(code, f"line {number} {what}"))
 
-        if len(data) > MAX_LINE_BYTES:
-            return wrong("line_too_large", f"has more than {format_bytes(MAX_LINE_BYTES)}")
+        if len(data) > _MAX_LINE_BYTES:
+            return wrong("line_too_large", f"has more than {format_bytes(_MAX_LINE_BYTES)}")
         try:
             line = parse_in_steps(data)
         except ValueError as error:

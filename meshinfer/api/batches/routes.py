@@ -42,9 +42,9 @@ from meshinfer.serving.detached.journal import Journal, Value
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest
 
-MAX_RUNNING = 32
+_MAX_RUNNING = 32
 """Maximum number of running batches on a node, of which a client's key may have half. Each holds 40 requests in memory."""
-MAX_OF_KEY = 1000
+_MAX_OF_KEY = 1000
 """Maximum number of a client's files and batches on a node. The store holds ten times as many."""
 _LEAST_LIFE_SECONDS = 3600
 
@@ -173,8 +173,8 @@ class BatchesApi(Endpoints):
             endpoint, file["id"], int(time.time()), body.metadata, *await self._first_model(endpoint, content)
         )
         running = self._requests.store.running()
-        if len(running) >= MAX_RUNNING or (
-            key_id and sum(each.header.client_key_id == key_id for each in running) >= MAX_RUNNING // 2
+        if len(running) >= _MAX_RUNNING or (
+            key_id and sum(each.header.client_key_id == key_id for each in running) >= _MAX_RUNNING // 2
         ):
             raise QueueFull("this node has too many running batches", do="wait for one to end, or cancel one")
         if self._requests.held(file["id"].removeprefix("file-"), key_id) is None:  # deleted meanwhile, with its parts
@@ -244,8 +244,8 @@ class BatchesApi(Endpoints):
             raise Refused("files and batches are stored on disk", do="leave out `Cache-Control: no-store`")
         self._requests.require_storing()
         key_id = client_key_id(request)
-        if key_id and sum(each.header.client_key_id == key_id for each in self._requests.store) >= MAX_OF_KEY:
-            raise Refused(f"this key has {MAX_OF_KEY} files and batches", do="delete some")
+        if key_id and sum(each.header.client_key_id == key_id for each in self._requests.store) >= _MAX_OF_KEY:
+            raise Refused(f"this key has {_MAX_OF_KEY} files and batches", do="delete some")
 
     async def _secure(self, header: RequestHeader) -> None:
         """Wait until a new file or batch is on this disk and on a second laptop's."""

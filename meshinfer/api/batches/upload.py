@@ -16,7 +16,7 @@ from meshinfer.base.units import MIB, format_bytes
 from meshinfer.serving.detached.journal import Journal, ValuePart, value_of
 from meshinfer.serving.detached.requests import DetachedRequests
 
-MAX_FILE_BYTES = 200 * MIB
+_MAX_FILE_BYTES = 200 * MIB
 _MAX_OTHER_BYTES = 64 * 1024
 """Size limit for the form's headers and other fields."""
 _STEP_BYTES = MIB
@@ -67,8 +67,8 @@ class Upload:
         data = self._unsaved[:_STEP_BYTES]
         del self._unsaved[:_STEP_BYTES]
         self.size_bytes += len(data)
-        if self.size_bytes > MAX_FILE_BYTES:
-            raise BodyTooLarge(f"the file has more than {format_bytes(MAX_FILE_BYTES)}", do="split it")
+        if self.size_bytes > _MAX_FILE_BYTES:
+            raise BodyTooLarge(f"the file has more than {format_bytes(_MAX_FILE_BYTES)}", do="split it")
         if not requests.store.admits(self.size_bytes, client_key_id):
             raise requests.no_room()
         self.holder.put("", [await trio.to_thread.run_sync(value_of, data)])

@@ -33,17 +33,17 @@ from meshinfer.base.ids import SessionId
 from meshinfer.serving.detached.store import RequestCopy
 from meshinfer.wire.detached import RequestHeader
 
-UNREAD_RESPONSE_SECONDS = 24 * 3600.0
+_UNREAD_RESPONSE_SECONDS = 24 * 3600.0
 """A background response is cancelled after this long without a reader or a poll."""
-UNSTORED_SECONDS = 600.0
+_UNSTORED_SECONDS = 600.0
 """How long a background response with `store: false` can be read after its end."""
-UNREAD_CHAT_SECONDS = 600.0
+_UNREAD_CHAT_SECONDS = 600.0
 """A detached chat completion is cancelled after this long without a reader, so that a closed tab frees the laptops."""
-CHAT_LIFE_SECONDS = 24 * 3600.0
+_CHAT_LIFE_SECONDS = 24 * 3600.0
 """How long a detached chat completion can be read after its end. It covers a phone that is locked overnight."""
-PREPARE_SECONDS = 1.0
+_PREPARE_SECONDS = 1.0
 """How long the HTTP status waits for the prompt to be checked. A later error is part of the response."""
-COPY_SECONDS = 6.0
+_COPY_SECONDS = 6.0
 """How long the HTTP status waits for a second laptop to hold the request."""
 
 _COMPLETION_ID = re.compile(r"chatcmpl-([0-9a-f]{32})")
@@ -68,10 +68,10 @@ class DetachedApi(Endpoints):
         """Start a request, and return the HTTP response to it."""
         values = await trio.to_thread.run_sync(saved_values, order, body, dialect)
         generation, facts = self._worker.generation(order, body, request), order.facts
-        life, unread, is_copied = CHAT_LIFE_SECONDS, UNREAD_CHAT_SECONDS, facts.allows_copies
+        life, unread, is_copied = _CHAT_LIFE_SECONDS, _UNREAD_CHAT_SECONDS, facts.allows_copies
         if isinstance(dialect, BackgroundDialect):
             is_copied &= dialect.history is not None
-            life, unread = UNSTORED_SECONDS if dialect.history is None else LIFE_SECONDS, UNREAD_RESPONSE_SECONDS
+            life, unread = _UNSTORED_SECONDS if dialect.history is None else LIFE_SECONDS, _UNREAD_RESPONSE_SECONDS
         header = RequestHeader(
             SessionId(facts.request_id),
             order.route,
@@ -98,9 +98,9 @@ class DetachedApi(Endpoints):
         journal, has_left = copy.journal, True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
-            await self._requests.until(copy, lambda: SESSION in journal.values or journal.is_ended, PREPARE_SECONDS)
+            await self._requests.until(copy, lambda: SESSION in journal.values or journal.is_ended, _PREPARE_SECONDS)
             length = journal.usable
-            await self._requests.until(copy, lambda: copy.released >= length, COPY_SECONDS)
+            await self._requests.until(copy, lambda: copy.released >= length, _COPY_SECONDS)
             has_left = False
             nursery.cancel_scope.cancel()
         error = generation.error if generation.progress.output_tokens == 0 else None
@@ -160,7 +160,7 @@ class DetachedApi(Endpoints):
         except (NotFound, PeerLost):
             if match := _COMPLETION_ID.fullmatch(completion_id):
                 await self._requests.delete_unseen(
-                    match[1], client_key_id(request), CHAT_LIFE_SECONDS + UNREAD_CHAT_SECONDS
+                    match[1], client_key_id(request), _CHAT_LIFE_SECONDS + _UNREAD_CHAT_SECONDS
                 )
             raise
         return JSONResponse({"id": completion_id, "object": "chat.completion.deleted", "deleted": True})

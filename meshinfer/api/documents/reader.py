@@ -41,7 +41,7 @@ _CACHED_DOCUMENTS = 1024
 _TIFF = re.compile(r"\s*(data:[^,]{0,256},)?(SUkqA|TU0AK)")
 """The start of a TIFF file in base64. Such an image may have several pages, so it is read as a document."""
 
-StoredFile = Callable[[str, str], Awaitable[tuple[str, bytes]]]
+_StoredFile = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 """Takes a file's id and the id of a client's key, and returns the file's name and content. Raises NotFound."""
 
 
@@ -57,7 +57,7 @@ class DocumentRequest:
 class DocumentReader:
     """Reads the documents of all requests of a node, one at a time."""
 
-    def __init__(self, stored_file: StoredFile | None = None) -> None:
+    def __init__(self, stored_file: _StoredFile | None = None) -> None:
         self._stored_file = stored_file
         self._process = DocumentProcess()
         self._reading = trio.CapacityLimiter(1)

@@ -7,13 +7,13 @@ from typing import Any
 
 from meshinfer.wire.records import BATCH_PRIORITY
 
-INTERACTIVE = -100
+_INTERACTIVE = -100
 """The priority of the page, the terminal and `service_tier: "priority"`. No client's key ranks higher."""
-FLEX = 100
+_FLEX = 100
 MOST_INTERACTIVE = 2
 """How many requests of a client's key may overtake others at once. Raising it lets a guest's script take more slots."""
 
-_TIERS = {"priority": INTERACTIVE, "flex": FLEX}
+_TIERS = {"priority": _INTERACTIVE, "flex": _FLEX}
 
 
 def tier_of(body: Mapping[str, Any]) -> str:
@@ -27,4 +27,4 @@ def priority_of(body: Mapping[str, Any], *, is_guest: bool) -> int:
     number = given if isinstance(given, int | float) and not isinstance(given, bool) else 0
     priority = number or _TIERS.get(tier_of(body), 0)
     # Convert last, because JSON's 1e999 is infinite.
-    return int(min(max(priority, INTERACTIVE if is_guest else -BATCH_PRIORITY), BATCH_PRIORITY - 1))
+    return int(min(max(priority, _INTERACTIVE if is_guest else -BATCH_PRIORITY), BATCH_PRIORITY - 1))

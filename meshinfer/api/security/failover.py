@@ -27,7 +27,7 @@ from meshinfer.base.errors import NodeLeaving
 from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.transport.mesh_key import MeshKey
 
-TOKEN_SECONDS = 7 * 86400
+_TOKEN_SECONDS = 7 * 86400
 """Covers a phone that is locked for a weekend, and clocks that differ by days. Raising it prolongs an unused token."""
 
 _PREFIX = f"{KEY_PREFIX}page."
@@ -48,7 +48,7 @@ class FailoverTokens:
 
     def new_token(self, key_id: str) -> str | None:
         """Create a token for a client's key. Returns None if no valid key has this id."""
-        return self._token(key_id, int(self._now()) + TOKEN_SECONDS)
+        return self._token(key_id, int(self._now()) + _TOKEN_SECONDS)
 
     def client_key_id(self, token: str) -> str:
         """The id of the client's key that `token` stands for. Empty unless the token is valid."""
@@ -102,7 +102,7 @@ class FailoverApi(Endpoints):
         answer: PageFailover = {
             "node": {"node_id": own, "name": own_card.name},
             "token": self._tokens.new_token(client_key_id(request)),
-            "expires_in": TOKEN_SECONDS,
+            "expires_in": _TOKEN_SECONDS,
             "others": [
                 {"node_id": card.node_id, "name": card.name, "url": card.api_url}
                 for card in topology.nodes

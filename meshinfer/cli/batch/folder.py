@@ -25,7 +25,7 @@ from meshinfer.cli.batch.template import PromptTemplate
 from meshinfer.cli.conversation.attachments import AttachedFile, content_of, file_content, text_part, valid_name
 from meshinfer.cli.output.terminal import Steps, err
 
-MOST_MESSAGE_BYTES = 31 * MIB
+_MOST_MESSAGE_BYTES = 31 * MIB
 """The agent refuses a whole batch for one request above 32 MiB."""
 _PLACEHOLDERS = ("name", "text")
 _SKIPPED = re.compile(
@@ -124,8 +124,8 @@ def _prompt_for(path: Path, name: str, template: PromptTemplate, *, has_vision: 
         raise BadInput(f"{name} is empty")
     parts = attachment.parts(has_vision=has_vision, with_text=not template.uses(_PLACEHOLDERS.index("text")))
     content = content_of([*parts, text_part(template.text_for((name, document.text.rstrip("\n"))))])
-    if len(json.dumps(content, ensure_ascii=False).encode(errors="replace")) > MOST_MESSAGE_BYTES:
-        raise BadInput(f"{name} makes a request of more than {format_bytes(MOST_MESSAGE_BYTES)}", do="split the file")
+    if len(json.dumps(content, ensure_ascii=False).encode(errors="replace")) > _MOST_MESSAGE_BYTES:
+        raise BadInput(f"{name} makes a request of more than {format_bytes(_MOST_MESSAGE_BYTES)}", do="split the file")
     return RowPrompt(content, notices=document.notices)
 
 

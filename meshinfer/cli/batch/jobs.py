@@ -123,21 +123,21 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def jobs_directory(home: Path) -> Path:
+def _jobs_directory(home: Path) -> Path:
     return home.absolute() / "batch-jobs"
 
 
 def new_directory(home: Path) -> Path:
     """Create the directory of a job. Their names sort by age."""
     make_private_directory(home)
-    make_private_directory(jobs_directory(home))
-    return Path(tempfile.mkdtemp(prefix=f"{time.time_ns()}-", dir=jobs_directory(home)))
+    make_private_directory(_jobs_directory(home))
+    return Path(tempfile.mkdtemp(prefix=f"{time.time_ns()}-", dir=_jobs_directory(home)))
 
 
 def stored_jobs(home: Path) -> list[TableJob]:
     """The jobs that are not collected yet, the oldest first. Deletes those that are too old."""
     jobs: list[TableJob] = []
-    for directory in map(Path, sorted(entries_of(jobs_directory(home)))):
+    for directory in map(Path, sorted(entries_of(_jobs_directory(home)))):
         with suppress(OSError, ValueError, KeyError):
             if time.time() - directory.stat().st_mtime > _KEPT_SECONDS:
                 remove_tree(directory)

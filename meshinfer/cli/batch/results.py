@@ -31,7 +31,7 @@ _KEPT_NAME = "results.jsonl"
 
 
 @dataclass
-class BatchSummary:
+class _BatchSummary:
     """What was written."""
 
     output: str = ""
@@ -46,9 +46,9 @@ class BatchSummary:
     first_notice: str = ""
 
 
-def write_results(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], output: Path) -> BatchSummary:
+def write_results(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], output: Path) -> _BatchSummary:
     """Write the job's rows with their results to `output`, or to a numbered name if that exists."""
-    summary = BatchSummary()
+    summary = _BatchSummary()
     missing = RowResult(error=failure_of(batches) or "the batch has no result for this row")
     with tempfile.TemporaryFile(dir=job.directory) as store:
         _download(api, job, batches, store)
@@ -69,7 +69,7 @@ def write_results(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], o
                 result = RowResult(error=prompt.error) if prompt.error else missing
                 if offset >= 0:
                     store.seek(offset)
-                    result = result_of(json.loads(store.readline()), job)
+                    result = _result_of(json.loads(store.readline()), job)
                 if result.values:
                     summary.cut += bool(result.error)
                 elif result.error:
@@ -87,7 +87,7 @@ def failure_of(batches: Sequence[BatchFacts]) -> str:
     return next((str(each.get("message")) for each in errors), "")
 
 
-def result_of(line: dict[str, Any], job: TableJob) -> RowResult:
+def _result_of(line: dict[str, Any], job: TableJob) -> RowResult:
     """Convert a line of a batch's output file or error file."""
     body: dict[str, Any] = (line.get("response") or {}).get("body") or {}
     if not body.get("choices"):

@@ -19,8 +19,8 @@ from meshinfer.system.files import remove
 if TYPE_CHECKING:
     import httpx
 
-MOST_ROWS = 50_000
-MOST_BYTES = 200_000_000
+_MOST_ROWS = 50_000
+_MOST_BYTES = 200_000_000
 """OpenAI's limits for one batch, which the agent enforces too."""
 _ENDPOINT = "/v1/chat/completions"
 _ENDED = ("completed", "failed", "expired", "cancelled")
@@ -105,7 +105,7 @@ def submit(api: BatchApi, job: TableJob, rows: Container[int] | None = None) -> 
         while line is not None:
             with path.open("wb") as file:
                 count = 0
-                while line is not None and count < MOST_ROWS and file.tell() + len(line) <= MOST_BYTES:
+                while line is not None and count < _MOST_ROWS and file.tell() + len(line) <= _MOST_BYTES:
                     file.write(line)
                     count, line = count + 1, next(lines, None)
             batch_ids.append(api.create(path, job.name))
@@ -128,6 +128,6 @@ def _request_lines(job: TableJob, rows: Container[int] | None) -> Iterator[bytes
         messages = [*body["messages"], {"role": "user", "content": content}]
         request = {"custom_id": str(index), "method": "POST", "url": _ENDPOINT, "body": {**body, "messages": messages}}
         line = json.dumps(request, ensure_ascii=False).encode(errors="replace") + b"\n"
-        if len(line) > MOST_BYTES:
+        if len(line) > _MOST_BYTES:
             raise BadInput(f"row {index + 1} of {job.name} is larger than a whole batch may be", do="shorten it")
         yield line

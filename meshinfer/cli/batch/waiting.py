@@ -22,7 +22,7 @@ _RATE_SECONDS = 600.0
 """The period whose speed predicts the time left. A longer one follows a change of laptops more slowly."""
 
 
-class RowClock:
+class _RowClock:
     """Predicts the time left from the moments at which the count of finished rows rose. Pure."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ def counts_of(batches: Sequence[BatchFacts]) -> tuple[int, int, int]:
     return completed + failed, failed, total
 
 
-def progress_text(batches: Sequence[BatchFacts], seconds_left: float | None) -> str:
+def _progress_text(batches: Sequence[BatchFacts], seconds_left: float | None) -> str:
     """A text such as `120 of 800 rows (15%), 2 failed, 1 h 50 min left`."""
     done, failed, total = counts_of(batches)
     if not total:
@@ -65,7 +65,7 @@ def progress_text(batches: Sequence[BatchFacts], seconds_left: float | None) -> 
 def wait_for(batch_ids: Sequence[str], current_api: Callable[[], BatchApi]) -> list[BatchFacts]:
     """Return the batches when all have ended. `current_api` finds the agent, whose port a restart can change."""
     batches = [current_api().get(each) for each in batch_ids]
-    clock, interval, reached_at, shown_at = RowClock(), _POLL_SECONDS[0], time.monotonic(), -math.inf
+    clock, interval, reached_at, shown_at = _RowClock(), _POLL_SECONDS[0], time.monotonic(), -math.inf
     with Steps() as steps:
         while not all(map(has_ended, batches)):
             time.sleep(interval)
@@ -79,7 +79,7 @@ def wait_for(batch_ids: Sequence[str], current_api: Callable[[], BatchApi]) -> l
                 continue
             reached_at = time.monotonic()
             done, _, total = counts_of(batches)
-            text = progress_text(batches, clock.seconds_left(done, total, reached_at))
+            text = _progress_text(batches, clock.seconds_left(done, total, reached_at))
             if err.can_redraw or (total and reached_at - shown_at >= _LINE_SECONDS):
                 steps.tell(text)
                 shown_at = reached_at

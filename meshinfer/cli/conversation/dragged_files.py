@@ -41,7 +41,7 @@ _MOST_ENDS = 24
 
 
 @dataclass(frozen=True, slots=True)
-class WrittenPath:
+class _WrittenPath:
     """An existing file or folder, and the range of a text that names it, with any quotes."""
 
     start: int
@@ -65,13 +65,13 @@ def _readings(written: str) -> list[str]:
     return [*map(os.path.expanduser, dict.fromkeys((written, unescaped, written.replace("''", "'"))))]
 
 
-def dragged_paths(text: str, pastes: Sequence[str] = ()) -> list[WrittenPath]:
+def dragged_paths(text: str, pastes: Sequence[str] = ()) -> list[_WrittenPath]:
     """The paths in `text` that the user means to attach. `pastes` has what was pasted so far, the latest last."""
     is_drag = {each: is_only_paths(each) for each in (text, *pastes)}
     prose = [each.strip() for each in pastes if not is_drag[each]]
     pasted = [range(start, start + len(each)) for each in prose if (start := text.find(each)) >= 0]
 
-    def is_meant(found: WrittenPath) -> bool:
+    def is_meant(found: _WrittenPath) -> bool:
         written = text[found.start : found.end]
         if is_drag[text]:
             return True
@@ -95,7 +95,7 @@ def is_only_paths(text: str) -> bool:
     return not rest and bool(text.strip())
 
 
-def _paths_in(text: str) -> Iterator[WrittenPath]:
+def _paths_in(text: str) -> Iterator[_WrittenPath]:
     position = 0
     while start := _START.search(text, position):
         found = _path_at(text, start)
@@ -104,7 +104,7 @@ def _paths_in(text: str) -> Iterator[WrittenPath]:
             yield found
 
 
-def _path_at(text: str, start: re.Match[str]) -> WrittenPath | None:
+def _path_at(text: str, start: re.Match[str]) -> _WrittenPath | None:
     """The longest existing path that begins at this match of `_START`."""
     quote, line = start[1], text[start.end() : start.end() + LONGEST_PATH].partition("\n")[0]
     ends = [each.start() for each in islice(re.finditer(quote or _END, line), _MOST_ENDS)]
@@ -112,7 +112,7 @@ def _path_at(text: str, start: re.Match[str]) -> WrittenPath | None:
         # Windows ignores dots and spaces at the end of a name, but they belong to the sentence.
         names = [] if line[:end].endswith((".", " ")) else _readings(line[:end])
         if name := next((name for name in names if os.path.isfile(name) or os.path.isdir(name)), None):  # noqa: PTH112, PTH113
-            return WrittenPath(start.start(), start.end() + end + len(quote), Path(name))
+            return _WrittenPath(start.start(), start.end() + end + len(quote), Path(name))
     return None
 
 

@@ -13,7 +13,7 @@ sessions also leave slots free for interrupted ones (`pipeline.caching.prefix_ca
 while another session, from any origin, is computing its prefix. The queue is in `pipeline.scheduling.waiting_sessions`.
 
 **Priority.** A more urgent session goes first, and preempts less urgent ones if it lacks a slot or room in the pool. A
-starved session gets the next free slot, and keeps it for `SAFE_SECONDS`.
+starved session gets the next free slot, and keeps it for `_SAFE_SECONDS`.
 
 **One KV pool.** A session also waits until it fits into the pool (`planning.capacity.kv_pool`). Before a step that
 would overfill the pool, micro-batches are split to remove padding. If that is not enough, the youngest of the least
@@ -57,7 +57,7 @@ _COMMON_TOKENS = 256
 The wait ends when that prefill is this many tokens past the prefix, because the prefix's last block and snapshot are
 stored by then.
 """
-SAFE_SECONDS = 5.0
+_SAFE_SECONDS = 5.0
 """How long a starved session runs before it can be preempted again. With one slot, a chat may wait this long."""
 _YIELDED = "queue_full", "another session goes first"
 
@@ -182,7 +182,7 @@ class SessionAdmission:
             if self._unsent_ends:
                 return False
             if session.starves_at <= now:
-                session.safe_until = now + SAFE_SECONDS
+                session.safe_until = now + _SAFE_SECONDS
             self.waiting.remove(session)
             self._admit(session)
         return True

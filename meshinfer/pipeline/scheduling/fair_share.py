@@ -25,9 +25,9 @@ SHORT_RESPONSE_TOKENS = 32
 A short request therefore finishes quickly even while a long prompt is being prefilled.
 """
 
-HELD_SECONDS = 4.0
-"""How long less urgent sessions are held back, before all sessions share the instance for `SHARED_SECONDS`."""
-SHARED_SECONDS = 0.5
+_HELD_SECONDS = 4.0
+"""How long less urgent sessions are held back, before all sessions share the instance for `_SHARED_SECONDS`."""
+_SHARED_SECONDS = 0.5
 
 Turn = tuple[int, ...]
 """The sessions of one step: a prompt, or a micro-batch."""
@@ -117,9 +117,9 @@ class Precedence:
             self._held_until = self._shared_until = None
             return None
         if self._held_until is None or (self._shared_until is not None and now > self._shared_until):
-            self._held_until, self._shared_until = now + HELD_SECONDS, None
+            self._held_until, self._shared_until = now + _HELD_SECONDS, None
         if now < self._held_until:
             return favoured
         if self._shared_until is None:
-            self._shared_until = now + SHARED_SECONDS
+            self._shared_until = now + _SHARED_SECONDS
         return None

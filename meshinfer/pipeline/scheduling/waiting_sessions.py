@@ -32,7 +32,7 @@ It is large enough for this instance's own sessions plus those of three lost ins
 bounds memory (some 40 bytes per token), because an origin retries a refused session until its deadline.
 """
 
-STARVED_SECONDS = 30.0
+_STARVED_SECONDS = 30.0
 """A session is starved once only more urgent ones have run for this long. It then gets the next free slot."""
 
 SessionPhase = Literal["waiting", "prefilling", "decoding"] | ResumedSession
@@ -174,12 +174,12 @@ class WaitingSessions:
         return sorted(self._queue, key=lambda each: (each.record.priority, each.rank, of_client[each.client]))
 
     def starved(self, running: Iterable[ScheduledSession], now: float) -> ScheduledSession | None:
-        """The session that has been passed over for longest, if that is `STARVED_SECONDS` or more."""
+        """The session that has been passed over for longest, if that is `_STARVED_SECONDS` or more."""
         least_urgent = max((each.record.priority for each in running), default=None)
         for session in self._queue:
             if least_urgent is not None:
                 is_passed_over = session.record.priority > least_urgent
-                session.starves_at = min(session.starves_at, now + STARVED_SECONDS) if is_passed_over else math.inf
+                session.starves_at = min(session.starves_at, now + _STARVED_SECONDS) if is_passed_over else math.inf
         first = min(self._queue, key=lambda each: each.starves_at, default=None)
         return first if first and first.starves_at <= now else None
 

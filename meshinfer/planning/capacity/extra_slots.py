@@ -22,9 +22,9 @@ from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement
 
-LEAST_GAIN = 1.05
+_LEAST_GAIN = 1.05
 """The predicted gain in throughput for which the slots are doubled. Each doubling also slows every response."""
-LEAST_SLOT_TOKENS = 128
+_LEAST_SLOT_TOKENS = 128
 """The smallest share of the KV pool that is worth a slot."""
 _PROTOCOL_LEVEL = 2
 
@@ -82,7 +82,7 @@ def best_extra_slots(
     # A runner that has been in one MLX distributed group would have to load again for a new epoch.
     if placement.channel != DIRECT or any(node.protocol_level < _PROTOCOL_LEVEL for node in nodes):
         return placement.extra_slots
-    most = min(placement.max_concurrency, placement.pool_tokens // max(LEAST_SLOT_TOKENS, session_tokens))
+    most = min(placement.max_concurrency, placement.pool_tokens // max(_LEAST_SLOT_TOKENS, session_tokens))
     if LLAMA_ENGINE in placement.engines:
         engine = card.on_engine(LLAMA_ENGINE)
         most = 0 if engine and engine.cache_per_sequence else min(most, MAX_SLOTS)
@@ -99,7 +99,7 @@ def best_extra_slots(
         wider = next(filter(fits, (replace(best, extra_slots=count - best.concurrency) for count in counts)), None)
         if wider is None:
             break
-        best, tried = wider if rate(wider) >= LEAST_GAIN * rate(best) else best, wider.slots
+        best, tried = wider if rate(wider) >= _LEAST_GAIN * rate(best) else best, wider.slots
     return best.extra_slots
 
 

@@ -34,7 +34,7 @@ Raising it takes memory from other models.
 """
 
 
-SKIP_PADDING = frozenset({"qwen3_5", "qwen3_5_moe", "qwen3_next", "qwen35", "qwen35moe"})
+_SKIP_PADDING = frozenset({"qwen3_5", "qwen3_5_moe", "qwen3_next", "qwen35", "qwen35moe"})
 """The recurrent model types, and GGUF architectures, whose mlx-lm code keeps padding out of the state.
 
 Others would silently give wrong tokens.
@@ -76,7 +76,7 @@ def prompt_padding(card: ModelCard, placement: Placement, nodes: Sequence[NodeCa
         return PREFILL_CHUNK_TOKENS
     if card.extra:  # the caches of mlx-vlm's models give snapshots only of a batch with one row
         return None
-    if card.state_bytes(0, card.layer_count) and card.model_type not in SKIP_PADDING:
+    if card.state_bytes(0, card.layer_count) and card.model_type not in _SKIP_PADDING:
         return 0
     worth = cost.fixed_seconds / cost.token_seconds if cost.token_seconds else 0
     return max(_LEAST_PADDING_TOKENS, int(worth))

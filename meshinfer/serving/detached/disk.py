@@ -26,7 +26,7 @@ from meshinfer.wire.detached import JournalVersion, RequestHeader
 
 log = logging.getLogger(__name__)
 
-DISK_BYTES = 4 * GIB
+_DISK_BYTES = 4 * GIB
 """Size limit for all files and batches on a node. The embeddings of 50,000 texts take about 1 GB."""
 
 _SCHEMA = """
@@ -47,7 +47,7 @@ class _State:
 
 
 @dataclass(frozen=True, slots=True)
-class DiskChanges:
+class _DiskChanges:
     parts: dict[bytes, bytes]
     freed: set[bytes]
     journals: list[tuple[_State, Journal, int, bytes]]
@@ -82,7 +82,7 @@ class _DiskPool(PartPool):
 class DiskStore(CopyStore):
     """The copies in `directory`. Creating it reads the journals, which blocks. Nothing is ever evicted."""
 
-    def __init__(self, directory: Path, limit_bytes: int = DISK_BYTES) -> None:
+    def __init__(self, directory: Path, limit_bytes: int = _DISK_BYTES) -> None:
         super().__init__(limit_bytes)
         self.pool = self._pool = _DiskPool()
         self._path = directory / "batches.sqlite"
@@ -101,7 +101,7 @@ class DiskStore(CopyStore):
         del now
         return iter(())
 
-    def changes(self) -> DiskChanges:
+    def changes(self) -> _DiskChanges:
         journals = list[tuple[_State, Journal, int, bytes]]()
         for copy in self:
             journal, saved = copy.journal, self._saved.get(copy.request_id)
@@ -110,9 +110,9 @@ class DiskStore(CopyStore):
                 start = saved[1] if saved and saved[0] is journal else 0
                 journals.append((state, journal, start, bytes(journal.data[start : journal.usable])))
         removed = [each for each in self._saved if self.get(each) is None]
-        return DiskChanges(dict(self._pool.unsaved), set(self._pool.freed), journals, removed)
+        return _DiskChanges(dict(self._pool.unsaved), set(self._pool.freed), journals, removed)
 
-    def write(self, changes: DiskChanges) -> None:
+    def write(self, changes: _DiskChanges) -> None:
         """Blocks. Raises NoRoom if the disk is full or fails."""
         with self._connection() as database, database:
             database.executescript(_SCHEMA)  # the pragma writes, so reading must not run it: the disk may be full
@@ -127,7 +127,7 @@ class DiskStore(CopyStore):
                 database.execute("REPLACE INTO requests VALUES (?, ?)", (request_id, msgspec.msgpack.encode(state)))
                 database.execute("REPLACE INTO journals VALUES (?, ?, ?)", (request_id, start, data))
 
-    def written(self, changes: DiskChanges) -> None:
+    def written(self, changes: _DiskChanges) -> None:
         for digest in changes.parts:
             self._pool.unsaved.pop(digest, None)
         self._pool.freed -= changes.freed

@@ -27,7 +27,7 @@ from meshinfer.wire.detached import MAX_BATCH, SUMMARIES, RequestSummary, Summar
 
 log = logging.getLogger(__name__)
 
-DIRECTORY = "batches"
+_DIRECTORY = "batches"
 _SAVE_RETRY_SECONDS = 10.0
 _SILENT_SECONDS = 60.0
 """A holder that is asked for a summary checks on an origin that has been silent for this long."""
@@ -37,7 +37,7 @@ class DurableRequests(ReplicatedRequests):
     """The files and batches of a node in a mesh."""
 
     def __init__(self, this_node: ThisNode, removed_keys: Callable[[], frozenset[str]] = frozenset) -> None:
-        self._disk = DiskStore(this_node.settings.home / DIRECTORY)
+        self._disk = DiskStore(this_node.settings.home / _DIRECTORY)
         super().__init__(this_node, removed_keys, self._disk, topic="batches")
         self._fetch_seconds = math.inf  # a copy that stops arriving expires
         self._saving, self._has_changes = trio.Lock(), trio.Event()

@@ -28,16 +28,16 @@ from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.detached import MAX_BATCH, PART_BYTES, CopyReply, CopyRequest, JournalAck, JournalUpdate
 
-log = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
-PACE_SECONDS = 0.15
+_PACE_SECONDS = 0.15
 """Minimum interval between the calls that carry only new tokens. Raising it makes a stream arrive in larger bursts."""
-HOLD_SECONDS = 1.0
+_HOLD_SECONDS = 1.0
 """How long events wait for a holder that makes no progress. Raising it lengthens the pause when a holder's lid closes."""
-FIRST_HOLD_SECONDS = 5.0
+_FIRST_HOLD_SECONDS = 5.0
 """How long the first events wait for the request's inputs to arrive, which may include photos."""
-CALL_SECONDS = 10.0
-RETRY_SECONDS = 0.5
+_CALL_SECONDS = 10.0
+_RETRY_SECONDS = 0.5
 _MESSAGE_BYTES = 3 * PART_BYTES
 _UPDATE_BYTES = 4096
 """Allowance for an update without its data and parts, and for its acknowledgement."""
@@ -96,7 +96,7 @@ class Feeds:
     async def _watch_holders(self) -> None:
         while True:
             await self._has_held_back.wait()
-            await trio.sleep(HOLD_SECONDS / 4)
+            await trio.sleep(_HOLD_SECONDS / 4)
             for copy in tuple(self._held_back.values()):
                 self._check_holders(copy)
             if not self._held_back:
@@ -149,7 +149,9 @@ class Feeds:
         if copy.is_origin and not copy.is_dropped:
             was_current = [each for each in copy.holders.values() if each.is_current]
             for holder in was_current:
-                if trio.current_time() > holder.behind_since + (HOLD_SECONDS if holder.usable else FIRST_HOLD_SECONDS):
+                if trio.current_time() > holder.behind_since + (
+                    _HOLD_SECONDS if holder.usable else _FIRST_HOLD_SECONDS
+                ):
                     self.go_on_without(copy, holder)
             if all(each.is_current for each in was_current):
                 self.released(copy)
@@ -172,16 +174,16 @@ class Feeds:
                 updates = [replace(update, parts=tuple(await self._data_of(parts))) for _, _, update, parts in sent]
                 request = CopyRequest(tuple(updates), self._tombstones.messages(deleted))
                 acks = decode(
-                    CopyReply, await self._this_node.mesh.call(node, self._method, encode(request), CALL_SECONDS)
+                    CopyReply, await self._this_node.mesh.call(node, self._method, encode(request), _CALL_SECONDS)
                 ).acks
                 if len(acks) != len(sent):
                     raise ProtocolError(f"{len(acks)} acknowledgements", expected=str(len(sent)))
             except MeshinferError as error:
-                log.debug("copies of requests did not reach %s: %s", self._this_node.called(node), error)
+                _log.debug("copies of requests did not reach %s: %s", self._this_node.called(node), error)
                 for copy, *_ in sent:
                     self.send(copy, only=node)
                 failures += 1
-                await trio.sleep(RETRY_SECONDS * min(failures, 20))
+                await trio.sleep(_RETRY_SECONDS * min(failures, 20))
                 continue
             failures = 0
             for name in deleted:
@@ -190,7 +192,7 @@ class Feeds:
                 if copy.is_origin and copy.holders.get(node) is holder and not copy.is_dropped:
                     self._note(copy, node, update, ack)
             if not (feed.ended or feed.deleted):
-                with trio.move_on_after(max(0.0, begun + PACE_SECONDS - trio.current_time())):
+                with trio.move_on_after(max(0.0, begun + _PACE_SECONDS - trio.current_time())):
                     await feed.is_urgent.wait()
         del self._feeds[node]
         feed.done.set()

@@ -32,7 +32,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.wire.detached import PART_BYTES
 
 RequestOutcome = Literal["complete", "failed", "cancelled"]
-IsSameEvent = Callable[[bytes, bytes], bool]
+_IsSameEvent = Callable[[bytes, bytes], bool]
 
 
 class Diverged(MeshinferError):
@@ -299,7 +299,7 @@ class Journal:
 
 
 def reconcile(
-    own: Journal, served: int, later: Journal, is_same: IsSameEvent
+    own: Journal, served: int, later: Journal, is_same: _IsSameEvent
 ) -> Literal["adopt", "keep", "keep read", "diverged"]:
     """Decide between a node's copy and a version with a later epoch, as after a partition or a suspension.
 

@@ -18,7 +18,7 @@ from meshinfer.serving.detached.requests import JournalWriter
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.wire.requests import Finished, FinishReason, Generated, GenerateEvent, GenerateRequest, RanOn, Takeover
 
-Generate = Callable[[GenerateRequest], AbstractAsyncContextManager[EventStream]]
+_Generate = Callable[[GenerateRequest], AbstractAsyncContextManager[EventStream]]
 
 
 class _Step(msgspec.Struct, array_like=True, omit_defaults=True):
@@ -38,7 +38,7 @@ _decoder = msgspec.msgpack.Decoder(_Step)
 class RecordedSessions:
     """Wraps `generate` for the consecutive sessions of one request."""
 
-    def __init__(self, generate: Generate, writer: JournalWriter) -> None:
+    def __init__(self, generate: _Generate, writer: JournalWriter) -> None:
         self._generate, self._writer = generate, writer
         self._recorded: list[_Step] = []
         self._ran_on: RanOn | None = None

@@ -55,7 +55,7 @@ from meshinfer.wire.detached import (
 )
 from meshinfer.wire.requests import Waiting
 
-log = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 ASK_SECONDS = 1.5
 """Time limit for asking a node which copies it has. Raising it delays a takeover while a second laptop is silent."""
@@ -63,18 +63,18 @@ RETRY_SECONDS = 0.2, 5.0
 """The shortest and the longest pause between two searches for an origin."""
 REACH_SECONDS = 15.0
 """How long a client waits for an origin or its successor. Detecting a suspended node takes up to 6 s."""
-FETCH_SECONDS = 120.0
+_FETCH_SECONDS = 120.0
 """Time limit for copying a request that was found, which may have 100 MB of photos."""
-RETURN_SECONDS = 60.0
+_RETURN_SECONDS = 60.0
 """For this long, a reader of another version is told to try elsewhere if a silent laptop may still have that version."""
-MEET_SECONDS = 3.0
+_MEET_SECONDS = 3.0
 """A node that has just started waits this long for its peers, before it calls an id unknown."""
-DELETE_SECONDS = 2.0
+_DELETE_SECONDS = 2.0
 """How long a deletion waits for the other nodes. A silent one learns of it later."""
-HAND_OVER_SECONDS = 5.0
-EXPIRY_SECONDS = 60.0
+_HAND_OVER_SECONDS = 5.0
+_EXPIRY_SECONDS = 60.0
 """Interval for freeing expired copies, which are unreadable from the moment of their expiry."""
-CLEARED_SECONDS = 60.0
+_CLEARED_SECONDS = 60.0
 """A response that runs while the cache is cleared stays this long after its end, for its reader."""
 _WAVE = 8
 """Number of nodes that are asked at once. In a large mesh, the deputy is among the first."""
@@ -98,7 +98,7 @@ class ReplicatedRequests(DetachedRequests):
         topic: str = "",
     ) -> None:
         super().__init__(store)
-        self._find_method, self._fetch_seconds = method_for(FIND, topic), FETCH_SECONDS
+        self._find_method, self._fetch_seconds = method_for(FIND, topic), _FETCH_SECONDS
         self._this_node, self._removed_keys = this_node, removed_keys
         self._tombstones = Tombstones(this_node.settings.home / f"deleted-{topic or 'responses'}.json")
         self._feeds = Feeds(
@@ -151,7 +151,7 @@ class ReplicatedRequests(DetachedRequests):
                 self._stop(copy)
                 copy.has_resigned = True
                 self._feeds.send(copy, is_urgent=True)
-        with trio.move_on_after(HAND_OVER_SECONDS):
+        with trio.move_on_after(_HAND_OVER_SECONDS):
             await self._feeds.flushed()
 
     async def leave(self) -> None:
@@ -235,7 +235,7 @@ class ReplicatedRequests(DetachedRequests):
         self._doubted.pop(copy.request_id, None)
         journal.drop_unusable()
         if not journal.is_ended:
-            log.info("request %s continues at this node after %d events", copy.request_id, journal.events)
+            _log.info("request %s continues at this node after %d events", copy.request_id, journal.events)
             journal.add_fork(Fork(journal.events, is_takeover=True))
             self._run(copy)
         self._choose_deputy(copy)
@@ -246,7 +246,7 @@ class ReplicatedRequests(DetachedRequests):
         error, absent = super()._refusal(copy), copy.holders.keys() - self._peers.keys()
         if not copy.is_origin and copy.version.origin not in self._peers:
             absent.add(copy.version.origin)
-        may_return = absent - self._this_node.mesh.hung_up() and time.time() < copy.touched_at + RETURN_SECONDS
+        may_return = absent - self._this_node.mesh.hung_up() and time.time() < copy.touched_at + _RETURN_SECONDS
         return cut_off() if may_return and isinstance(error, Diverged) and not copy.journal.is_lost else error
 
     def _diverge(self, copy: RequestCopy, *, is_lost: bool = False) -> None:
@@ -424,7 +424,7 @@ class ReplicatedRequests(DetachedRequests):
 
     def _has_met_peers(self) -> bool:
         """False while a node that has just started or woken up takes everybody for lost."""
-        return trio.current_time() > self._started_at + MEET_SECONDS and not self._this_node.mesh.is_resuming()
+        return trio.current_time() > self._started_at + _MEET_SECONDS and not self._this_node.mesh.is_resuming()
 
     def _holds_all(self, request_ids: Iterable[str]) -> bool:
         return all(map(self.store.get, request_ids))
@@ -568,7 +568,7 @@ class ReplicatedRequests(DetachedRequests):
 
     async def _announce(self, tombstone: Tombstone) -> None:
         self._bury(tombstone, None)
-        with trio.move_on_after(DELETE_SECONDS):
+        with trio.move_on_after(_DELETE_SECONDS):
             await self._feeds.tombstone_sent(name_of(tombstone))
 
     def _bury(self, tombstone: Tombstone, sender: NodeId | None) -> None:
@@ -615,7 +615,7 @@ class ReplicatedRequests(DetachedRequests):
             elif self._is_cleared(copy.header):
                 if copy.is_origin and not copy.journal.is_ended:
                     copy.is_copied, copy.holders = False, {}
-                    copy.header = replace(copy.header, life_seconds=CLEARED_SECONDS)
+                    copy.header = replace(copy.header, life_seconds=_CLEARED_SECONDS)
                     self.changed(copy)
                 else:
                     self._drop(copy)
@@ -623,12 +623,12 @@ class ReplicatedRequests(DetachedRequests):
     async def _expire(self) -> None:
         while True:
             await self._has_copies.wait()
-            await trio.sleep(EXPIRY_SECONDS)
+            await trio.sleep(_EXPIRY_SECONDS)
             for copy in self.store:
                 if time.time() >= copy.expires_at:
                     self._drop(copy)
             for request_id, (copy, _) in tuple(self._incoming.items()):
-                if trio.current_time() > copy.heard_at + EXPIRY_SECONDS:  # its origin has dropped it
+                if trio.current_time() > copy.heard_at + _EXPIRY_SECONDS:  # its origin has dropped it
                     self._drop_incoming(request_id)
             if not (len(self.store) or self._incoming):
                 self._has_copies = trio.Event()

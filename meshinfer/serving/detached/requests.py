@@ -24,15 +24,15 @@ from meshinfer.wire.requests import Waiting
 
 log = logging.getLogger(__name__)
 
-HEARTBEAT_SECONDS = 1.5
+_HEARTBEAT_SECONDS = 1.5
 """A reader without new events gets a heartbeat this often. The page takes a few missing ones for a lost laptop."""
-CATCH_UP_SECONDS = 5.0
+_CATCH_UP_SECONDS = 5.0
 """How long a reader from beyond this node's copy waits for the version that it has read, before it is refused."""
-CANCEL_SECONDS = 20.0
+_CANCEL_SECONDS = 20.0
 """Time limit for a cancellation, which may have to wait for a takeover."""
 _BATCH_EVENTS = 256
 """Maximum number of events that a reader gets at once. Copying them blocks the event loop for 0.3 ms."""
-ASK_AGAIN = "send the request again"
+_ASK_AGAIN = "send the request again"
 
 Work = Callable[["JournalWriter"], Awaitable[None]]
 
@@ -50,7 +50,7 @@ class JournalWorker(Protocol):
 
 
 def diverged() -> Diverged:
-    return Diverged("the response was continued on another laptop, which lacked the part already sent", do=ASK_AGAIN)
+    return Diverged("the response was continued on another laptop, which lacked the part already sent", do=_ASK_AGAIN)
 
 
 def cut_off() -> PeerLost:
@@ -88,7 +88,7 @@ class JournalWriter:
         index, self._events = self._events, self._events + 1
         if index < self.journal.events:
             if (known := self.journal.event(index)) != event and not self._requests.is_same(known, event):
-                raise Diverged("the laptop that took over the response decodes its tokens differently", do=ASK_AGAIN)
+                raise Diverged("the laptop that took over the response decodes its tokens differently", do=_ASK_AGAIN)
         elif not self.scope.cancel_called:
             self.journal.add_event(event)
             self._copy.waiting = None
@@ -337,7 +337,7 @@ class DetachedRequests:
             return is_shared or position <= copy.served or copy.journal.abort is not None
 
         if not (copy.journal.is_ended and copy.journal.fork is None):
-            await self.until(copy, is_known, CATCH_UP_SECONDS)
+            await self.until(copy, is_known, _CATCH_UP_SECONDS)
         if copy.journal.abort:
             raise self._refusal(copy)
         if is_known():
@@ -355,7 +355,7 @@ class DetachedRequests:
         Call `admit` first. Raises the error of an aborted request, NotFound if it is deleted, and PeerLost.
         """
         begun = trio.current_time()
-        beat_at, phase = begun + HEARTBEAT_SECONDS, None
+        beat_at, phase = begun + _HEARTBEAT_SECONDS, None
         while True:
             copy.read_at, copy.is_read = trio.current_time(), True
             if copy.is_evicted:
@@ -381,7 +381,7 @@ class DetachedRequests:
                 with trio.move_on_after(beat_at - trio.current_time()):
                     await self._change(copy)
                 continue
-            beat_at = trio.current_time() + HEARTBEAT_SECONDS
+            beat_at = trio.current_time() + _HEARTBEAT_SECONDS
             phase = _phase_of(copy.waiting) and phase
 
     def _readable(self, copy: RequestCopy, position: int) -> int:
@@ -399,10 +399,10 @@ class DetachedRequests:
         """End a running request, and wait until it has ended. Raises PeerLost if its origin is out of reach."""
         copy.is_cancelled = True
         self.changed(copy)
-        with trio.move_on_after(CANCEL_SECONDS):
+        with trio.move_on_after(_CANCEL_SECONDS):
             while not (copy.is_ended or copy.is_dropped):
                 self._ask_origin(copy)
-                await self.until(copy, lambda: copy.is_ended, HEARTBEAT_SECONDS)
+                await self.until(copy, lambda: copy.is_ended, _HEARTBEAT_SECONDS)
             return
         raise PeerLost("the node that runs the response does not answer", do="try again in a moment")
 

@@ -19,7 +19,7 @@ A coding agent's conversation takes 0.1 to 1 MB, a photo about 4 MB, and a strea
 """
 RUNNING_SHARE = 2 / 3
 """Running requests are admitted up to this share of the memory. The rest is for their growth."""
-MAX_COPIES = 10_000
+_MAX_COPIES = 10_000
 """Maximum number of copies on a node. Each takes about 2 KB beyond its content, and 2 µs at each change of members."""
 
 
@@ -123,7 +123,7 @@ class CopyStore:
 
     @property
     def is_overfull(self) -> bool:
-        return self.pool.size_bytes > self.limit_bytes or len(self._by_id) > MAX_COPIES
+        return self.pool.size_bytes > self.limit_bytes or len(self._by_id) > _MAX_COPIES
 
     def running(self) -> list[RequestCopy]:
         return [each for each in self._by_id.values() if not each.journal.is_ended]

@@ -19,7 +19,7 @@ from meshinfer.wire.detached import RequestHeader, Tombstone
 
 log = logging.getLogger(__name__)
 
-MAX_TOMBSTONES = 20_000
+_MAX_TOMBSTONES = 20_000
 """Maximum number of tombstones, in a file of 1 MB.
 
 Beyond it, those for a key's unseen requests go first, because a guest can make any number of them.
@@ -61,8 +61,8 @@ class Tombstones:
         """Drop the expired tombstones, and return a snapshot for `save`."""
         now = time.time()
         valid = [each for each in self._expiry.items() if each[1] > now]
-        if len(valid) > MAX_TOMBSTONES:
-            valid = sorted(valid, key=lambda each: (" " not in each[0], each[1]))[-MAX_TOMBSTONES:]
+        if len(valid) > _MAX_TOMBSTONES:
+            valid = sorted(valid, key=lambda each: (" " not in each[0], each[1]))[-_MAX_TOMBSTONES:]
         self._expiry = dict(valid)
         return dict(valid)
 

@@ -126,8 +126,8 @@ async def test_files_are_read_as_editors_save_them(tmp_path: Path, encoding: str
 
 
 async def test_limits_are_enforced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(job, "MAX_LINES", 2)
-    monkeypatch.setattr(upload, "MAX_FILE_BYTES", 1000)
+    monkeypatch.setattr(job, "_MAX_LINES", 2)
+    monkeypatch.setattr(upload, "_MAX_FILE_BYTES", 1000)
     async with room(tmp_path, 1) as nodes:
         server, store = nodes.servers[0], nodes.cluster.nodes[0].serving.batches.store
         with pytest.raises(openai.APIStatusError, match="Split it"):
@@ -163,7 +163,7 @@ async def test_a_batch_outwaits_a_mesh_without_room_until_it_expires(tmp_path: P
 
 
 async def test_a_batch_waits_while_its_laptop_is_on_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(job, "BATTERY_SECONDS", 0)
+    monkeypatch.setattr(job, "_BATTERY_SECONDS", 0)
     async with running(tmp_path) as server:
         backend = server.backend
         for node in backend.topology().by_id:
@@ -276,7 +276,7 @@ async def test_any_node_lists_cancels_and_deletes_for_the_key_that_asked(tmp_pat
 
 
 async def test_lists_have_pages_and_running_batches_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(routes, "MAX_RUNNING", 3)
+    monkeypatch.setattr(routes, "_MAX_RUNNING", 3)
     async with running(tmp_path) as server:
         server.backend.script = Script(silent_after_tokens=1)
         made = {(await submit(server, lines(1))).id for _ in range(3)}

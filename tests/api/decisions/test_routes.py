@@ -12,7 +12,7 @@ import ollama
 import pytest
 import trio
 
-from meshinfer.api.parameters.priority import FLEX
+from meshinfer.api.parameters.priority import _FLEX
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.polling import wait_until
 from meshinfer.wire.records import Sampling
@@ -200,7 +200,7 @@ async def test_priority_privacy_and_metrics_apply(server: Server, backend: Logit
     body, headers = {**BODIES[path], "service_tier": "flex"}, {"cache-control": "no-store"}
     assert (await server.http("POST", path, json=body, headers=headers)).status_code == 200
     (request,) = backend.requests
-    assert (request.priority, request.stores_cache) == (FLEX, False)
+    assert (request.priority, request.stores_cache) == (_FLEX, False)
     counted = f'meshinfer_tokens_total{{kind="prompt"}} {len(request.prompt_ids)}.0'
     assert counted in (await server.http("GET", "/metrics")).text
 

@@ -247,7 +247,7 @@ async def test_what_must_not_be_stored_stays_on_its_node(tmp_path: Path):
 
 
 async def test_a_response_that_nobody_reads_is_cancelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(routes, "UNREAD_CHAT_SECONDS", 0.2)
+    monkeypatch.setattr(routes, "_UNREAD_CHAT_SECONDS", 0.2)
     async with running(tmp_path) as server:
         server.backend.script = Script(silent_after_tokens=3)
         async with server.stream({**ASK, "stream": True, "background": True}) as response:
@@ -257,7 +257,7 @@ async def test_a_response_that_nobody_reads_is_cancelled(tmp_path: Path, monkeyp
 
 
 async def test_a_request_whose_client_never_learns_its_id_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(routes, "PREPARE_SECONDS", 60)
+    monkeypatch.setattr(routes, "_PREPARE_SECONDS", 60)
     backend = FakeBackend(tmp_path)
     backend.detached = DetachedRequests()
     backend.text_directory = lambda _: trio.Event().wait()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from meshinfer.api.parameters.priority import FLEX, INTERACTIVE, priority_of
+from meshinfer.api.parameters.priority import _FLEX, _INTERACTIVE, priority_of
 from meshinfer.base.polling import wait_until
 from meshinfer.wire.records import BATCH_PRIORITY
 from meshinfer_testing.backend import Script
@@ -22,10 +22,10 @@ CHAT = "/v1/chat/completions"
     [
         ({"service_tier": "auto", "priority": "high"}, 0, 0),
         ({"service_tier": ["flex"], "priority": True}, 0, 0),
-        ({"service_tier": "flex", "priority": 0}, FLEX, FLEX),
-        ({"service_tier": "priority"}, INTERACTIVE, INTERACTIVE),
+        ({"service_tier": "flex", "priority": 0}, _FLEX, _FLEX),
+        ({"service_tier": "priority"}, _INTERACTIVE, _INTERACTIVE),
         ({"service_tier": "flex", "priority": -5.0}, -5, -5),
-        ({"priority": -1000}, -1000, INTERACTIVE),
+        ({"priority": -1000}, -1000, _INTERACTIVE),
         ({"priority": 10**30}, BATCH_PRIORITY - 1, BATCH_PRIORITY - 1),
     ],
 )
@@ -43,9 +43,9 @@ async def test_every_protocol_passes_the_priority_on(tmp_path: Path):
     }
     async with running(tmp_path) as server:
         for path, body in bodies.items():
-            for fields in ({"priority": FLEX}, {"service_tier": "flex"}):
+            for fields in ({"priority": _FLEX}, {"service_tier": "flex"}):
                 response = await server.http("POST", path, json={"model": MODEL, **body, **fields})
-                assert (response.status_code, server.backend.requests.pop().priority) == (200, FLEX), path
+                assert (response.status_code, server.backend.requests.pop().priority) == (200, _FLEX), path
         assert response.json()["service_tier"] == "flex"
 
 
@@ -64,5 +64,5 @@ async def test_a_key_marks_only_a_few_requests_and_a_full_queue_admits_them(tmp_
         assert (await server.http("POST", CHAT, json={**ASK, "service_tier": "flex"})).status_code == 429
         for _ in range(3):
             await ask("priority", {"authorization": f"Bearer {key}"})
-        assert [each.priority for each in server.backend.requests[8:]] == [INTERACTIVE, INTERACTIVE, 0]
+        assert [each.priority for each in server.backend.requests[8:]] == [_INTERACTIVE, _INTERACTIVE, 0]
         load.set()

@@ -17,7 +17,7 @@ from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.images.urls import fetch
 from meshinfer.api.security.access import ApiRole
 from meshinfer.api.security.client_keys import ClientKey, new_key
-from meshinfer.api.security.failover import TOKEN_SECONDS, FailoverTokens
+from meshinfer.api.security.failover import _TOKEN_SECONDS, FailoverTokens
 from meshinfer.api.security.sign_in import SignInCookies
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
@@ -170,8 +170,8 @@ async def test_a_token_expires_and_cannot_be_changed() -> None:
 
     key_id, made = ClientKey.of(RECORD).key_id, 1_000_000
     token = FailoverTokens(registry, MeshKey.open_mesh, lambda: made).new_token(key_id) or ""
-    assert [at(made + later)(token) for later in (-86400, 2 * 86400, TOKEN_SECONDS)] == [key_id, key_id, ""]
-    later, others = token.replace(f".{made + TOKEN_SECONDS}.", ".9999999."), ClientKey.of(other).key_id
+    assert [at(made + later)(token) for later in (-86400, 2 * 86400, _TOKEN_SECONDS)] == [key_id, key_id, ""]
+    later, others = token.replace(f".{made + _TOKEN_SECONDS}.", ".9999999."), ClientKey.of(other).key_id
     assert not any(map(at(made), (later, token.replace(key_id, others), token[:-1], f"{token}ü", "")))
 
 

@@ -16,14 +16,14 @@ import trio
 from typer.testing import CliRunner, Result
 
 from meshinfer.api.batches import job as served_job
-from meshinfer.api.batches.lines import MAX_LINE_BYTES
+from meshinfer.api.batches.lines import _MAX_LINE_BYTES
 from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.cli.agent_client import NoAgent
 from meshinfer.cli.app import app
 from meshinfer.cli.batch import folder, submission, waiting
-from meshinfer.cli.batch.jobs import jobs_directory
+from meshinfer.cli.batch.jobs import _jobs_directory
 from meshinfer.cli.batch.submission import BatchApi
-from meshinfer.cli.batch.waiting import RowClock, progress_text
+from meshinfer.cli.batch.waiting import _progress_text, _RowClock
 from meshinfer_testing.backend import Script
 from tests.api.api_server import MODEL, Server, running
 from tests.cli.document_files import pages, write_files
@@ -51,7 +51,7 @@ class Desk:
 
     async def leftovers(self) -> list[Any]:
         stored = [(await self.server.http("GET", path)).json()["data"] for path in ("/v1/files", "/v1/batches")]
-        return [*stored[0], *stored[1], *jobs_directory(self.home).glob("*"), *self.file.parent.glob(".*")]
+        return [*stored[0], *stored[1], *_jobs_directory(self.home).glob("*"), *self.file.parent.glob(".*")]
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ async def test_a_cut_response_is_kept_and_marked(desk: Desk):
     assert desk.results()[3].startswith("3;gut;fi;cut at --max-tokens")
 
 
-@pytest.mark.parametrize(("limit", "value"), [("MOST_ROWS", 2), ("MOST_BYTES", 1500)])
+@pytest.mark.parametrize(("limit", "value"), [("_MOST_ROWS", 2), ("_MOST_BYTES", 1500)])
 async def test_a_large_file_is_split_and_a_failed_row_is_marked(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ):
@@ -223,7 +223,7 @@ async def test_mistakes_are_reported_before_any_upload(desk: Desk, monkeypatch: 
 
 
 async def test_a_refused_part_takes_the_earlier_ones_back(desk: Desk, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(submission, "MOST_ROWS", 1)
+    monkeypatch.setattr(submission, "_MOST_ROWS", 1)
     before_call(monkeypatch, "create", 2, NoRoom("the disk is full"))
     assert "the disk is full" in (await desk.start()).stderr
     assert await desk.leftovers() == []
@@ -308,8 +308,8 @@ async def test_an_unusable_folder_or_workbook_gets_advice(desk: Desk, tmp_path: 
 
 
 def test_a_folder_is_read_one_file_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    assert folder.MOST_MESSAGE_BYTES < MAX_LINE_BYTES
-    monkeypatch.setattr(folder, "MOST_MESSAGE_BYTES", 60_000)
+    assert folder._MOST_MESSAGE_BYTES < _MAX_LINE_BYTES
+    monkeypatch.setattr(folder, "_MOST_MESSAGE_BYTES", 60_000)
     files = {f"{number}.txt": b"word " * 10_000 for number in range(300)} | {"large.txt": b"word " * 13_000}
     papers, copy = folder.DocumentFolder(write_files(tmp_path / "papers", files), tmp_path / "home"), tmp_path / "copy"
     folder.AttachedFile(b"Imports the reader.")
@@ -324,8 +324,8 @@ def test_a_folder_is_read_one_file_at_a_time(tmp_path: Path, monkeypatch: pytest
 
 
 def test_the_time_left_excludes_the_load_of_the_model():
-    clock = RowClock()
+    clock = _RowClock()
     left = [clock.seconds_left(done, 100, now) for now, done in ((0, 0), (300, 10), (310, 15), (320, 20))]
     assert left == [None, None, 170, 160]
     batch = {"request_counts": {"total": 100, "completed": 18, "failed": 2}}
-    assert progress_text([batch], 160) == "20 of 100 rows (20%), 2 failed, 3 min left"
+    assert _progress_text([batch], 160) == "20 of 100 rows (20%), 2 failed, 3 min left"

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from meshinfer.pipeline.connections.channel import Channel
-from meshinfer.pipeline.scheduling.waiting_sessions import MAX_WAITING, STARVED_SECONDS
+from meshinfer.pipeline.scheduling.waiting_sessions import _STARVED_SECONDS, MAX_WAITING
 from meshinfer.wire.records import BATCH_PRIORITY
 from meshinfer.wire.steps import StepControl
 from tests.pipeline.caching.test_prefix_cache import GREEDY, PENALISED, prompt
@@ -45,7 +45,7 @@ def test_background_work_goes_on_under_endless_urgent_load(slots: int):
         [(0.1, 16, 30), *urgent], [100, *[-100] * len(urgent)]
     )
     assert background[-1] < max(each[-1] for each in others)
-    assert max(after - before for before, after in pairwise((0.0, *background))) < 3 * STARVED_SECONDS
+    assert max(after - before for before, after in pairwise((0.0, *background))) < 3 * _STARVED_SECONDS
 
 
 def test_a_full_queue_of_scripts_does_not_refuse_a_chat():

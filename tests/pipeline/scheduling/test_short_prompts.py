@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from meshinfer.pipeline.connections.channel import Channel
-from meshinfer.planning.costs.chunks import SKIP_PADDING
+from meshinfer.planning.costs.chunks import _SKIP_PADDING
 from meshinfer.wire.records import OpenSession, PromptOutline
 from meshinfer.wire.runner_control import StepsInFlight
 from meshinfer.wire.steps import StepControl
@@ -22,7 +22,7 @@ from tests.pipeline.scheduling.test_kv_pool import resize
 from tests.pipeline.timed_pipeline import SMALL_MODEL, TimedPipeline
 
 RECURRENT = ("mamba2", "rwkv7", "falcon_h1", "lfm2", "nemotron_h", "recurrent_gemma")
-PADDED = sorted({*CONFIGS, *SKIP_PADDING.intersection(model_types())} - {*RECURRENT, "afm7"})
+PADDED = sorted({*CONFIGS, *_SKIP_PADDING.intersection(model_types())} - {*RECURRENT, "afm7"})
 UNEQUAL = [wanted(number, prompt(length, 2 + number), 6, GREEDY) for number, length in enumerate((9, 3, 14, 8), 1)]
 
 

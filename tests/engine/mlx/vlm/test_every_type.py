@@ -14,7 +14,7 @@ from pathlib import Path
 import mlx.core as mx
 import pytest
 
-from meshinfer.base.vlm_types import GENERAL_TYPES, OTHER_NAMES, REFUSED_TYPES
+from meshinfer.base.vlm_types import _GENERAL_TYPES, _OTHER_NAMES, REFUSED_TYPES
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.vlm.general_caches import ForeignCache
 from meshinfer.engine.mlx.vlm.loading import load_text_model
@@ -71,21 +71,21 @@ def write_table(outcomes: Mapping[str, Outcome]) -> None:
 def test_every_package_of_mlx_vlm_is_classified():
     packages = {path.parent.name for path in Path(vlm_utils.__file__).parent.glob("models/*/*.py")}
     others = {*OTHER_KINDS.split(), *OF_MLX_LM, *VLM_FAMILIES, *REFUSED_TYPES}
-    assert {name for name in packages - others if not is_supported(name)} == GENERAL_TYPES
-    assert OTHER_NAMES.items() <= vlm_utils.MODEL_REMAPPING.items()
-    assert not any(map(is_supported, OTHER_NAMES))
+    assert {name for name in packages - others if not is_supported(name)} == _GENERAL_TYPES
+    assert _OTHER_NAMES.items() <= vlm_utils.MODEL_REMAPPING.items()
+    assert not any(map(is_supported, _OTHER_NAMES))
 
 
-@pytest.mark.parametrize("name", slow_except(sorted(GENERAL_TYPES), ["glm4v_moe", "mistral_large4"]))
+@pytest.mark.parametrize("name", slow_except(sorted(_GENERAL_TYPES), ["glm4v_moe", "mistral_large4"]))
 def test_logits_are_those_of_mlx_vlm(name: str, tmp_path: Path):
     write_type(tmp_path, name)
     outcome = compare(tmp_path)
     if os.environ.get("MESHINFER_WRITE_DOCS"):
-        write_table({key: each for key, each in listed().items() if key in GENERAL_TYPES} | {name: outcome})
+        write_table({key: each for key, each in listed().items() if key in _GENERAL_TYPES} | {name: outcome})
     assert outcome == listed()[name]
 
 
-@pytest.mark.parametrize("name", slow_except(sorted(GENERAL_TYPES), ["qwen3_5_text"]))
+@pytest.mark.parametrize("name", slow_except(sorted(_GENERAL_TYPES), ["qwen3_5_text"]))
 def test_a_mac_gets_the_same_logits_and_cuts(name: str, tmp_path: Path):
     with as_on_a_mac():
         write_type(tmp_path, name)
@@ -131,7 +131,7 @@ def test_mistral_5s_fused_prefill_equals_mlx_vlms():
     assert mx.allclose(state, expected_state, atol=1e-4)
 
 
-@pytest.mark.parametrize("name", slow_except(sorted(GENERAL_TYPES), ["glm4v_moe"]))
+@pytest.mark.parametrize("name", slow_except(sorted(_GENERAL_TYPES), ["glm4v_moe"]))
 def test_the_planner_knows_which_types_hold_attention_scores(name: str, monkeypatch: pytest.MonkeyPatch):
     model = load_text_model(Path(), tiny_config(name), with_weights=False)
     fused, masks = mx.fast.scaled_dot_product_attention, []
@@ -156,7 +156,7 @@ def test_the_planner_knows_which_types_hold_attention_scores(name: str, monkeypa
 
 
 def test_the_page_lists_every_type_and_refusal():
-    assert listed().keys() == GENERAL_TYPES
+    assert listed().keys() == _GENERAL_TYPES
     assert all(f"`{name}`" in PAGE.read_text(encoding="utf-8") for name in REFUSED_TYPES)
 
 
