@@ -49,7 +49,7 @@ class JournalWorker(Protocol):
         ...
 
 
-def diverged() -> Diverged:
+def _diverged() -> Diverged:
     return Diverged("the response was continued on another laptop, which lacked the part already sent", do=_ASK_AGAIN)
 
 
@@ -487,7 +487,7 @@ class DetachedRequests:
     def _diverge(self, copy: RequestCopy, *, is_lost: bool = False) -> None:
         """Abort this version, so that no reader passes its fork and hides it from the others."""
         self._stop(copy)
-        copy.journal.fail(diverged(), is_lost=is_lost)
+        copy.journal.fail(_diverged(), is_lost=is_lost)
         copy.touched_at = time.time()
         self.changed(copy)
 
