@@ -432,10 +432,10 @@ def main() -> int:
     for part in given.only or [""]:
         if not any(part in each.name for each in planned.values()):
             parser.error(f"these options choose no scenario{part and f' whose name contains {part!r}'}")
-    passes = None if one or given.only else Passes(LOG / "passed.json", code_version())
+    passes = None if one or given.only else Passes(LOG / "passed.tsv", code_version())
     whole_run = f"all of {digest_hex(*map(str.encode, planned))}"
-    if passes:
-        passes.begin({*planned, whole_run}, restart=given.restart or whole_run in passes)
+    if passes and (given.restart or whole_run in passes):
+        passes.forget({*planned, whole_run})
     figures = not (given.only or given.no_figures or given.sample)
     report, began = Report(passes), time.monotonic()
     now = datetime.now(UTC)

@@ -1,15 +1,15 @@
-"""Runs all tests that CI leaves out, in parts. A part that has passed with the same code is not repeated until all have."""
+"""Runs all tests that CI leaves out, in parts. A part is due until it has passed at a commit with the present code."""
 
 from __future__ import annotations
 
 import argparse
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 
-from scripts.passes import ROOT, Passes, code_version
+from scripts.passes import ROOT, SLOW_PASSES, Passes, code_version, is_same_code
 
-PASSED = ROOT / "build" / "slow-tests-passed.json"
 NO_TESTS = 5
 """pytest's exit code for a part without slow tests."""
 _OPTIONS = ("-rfEs", "--hypothesis-profile=full")
@@ -52,25 +52,44 @@ def _under_wine(patterns: str) -> list[str]:
     return ["scripts/test-windows", "-n1", "--timeout=1200", "-m", "windows or not slow", *paths]
 
 
-def run(parts: Mapping[str, list[str]], passes: Passes, *, restart: bool = False) -> list[str]:
-    """Run the parts that have not passed with this code, or all of them if all have. Returns those that failed."""
-    passes.begin(parts, restart=restart)
+def _record(clone: Path) -> Passes:
+    return Passes(clone / SLOW_PASSES, code_version(clone), clone)
+
+
+def listing(names: Iterable[str], clone: Path = ROOT) -> list[str]:
+    """For each part, whether it is due, and the commit at which it last passed."""
+    passes = _record(clone)
+    return [f"{'passed' if name in passes else 'due':8}{passes.passed_at(name) or 'never':10}{name}" for name in names]
+
+
+def run(parts: Mapping[str, list[str]], clone: Path = ROOT, *, restart: bool = False) -> list[str]:
+    """Run the parts that are due, and record those that pass with a commit's code. Returns those that failed."""
+    passes = _record(clone)
+    is_committed = bool(passes.code) and "+" not in passes.code
+    if not is_committed:
+        print("The code is not committed, so all parts are due, and no pass is recorded.", flush=True)
     failed: list[str] = []
     for number, (name, command) in enumerate(parts.items(), 1):
-        print(f"== {number}/{len(parts)} {name}{f': passed at {passes.code}' if name in passes else ''}", flush=True)
-        if name not in passes:
-            if subprocess.call(command, cwd=ROOT) in {0, NO_TESTS}:
-                passes.add(name)
-            else:
-                failed.append(name)
+        is_due = restart or name not in passes
+        print(f"== {number}/{len(parts)} {name}{'' if is_due else f': passed at {passes.passed_at(name)}'}", flush=True)
+        if not is_due:
+            continue
+        if subprocess.call(command, cwd=clone) not in {0, NO_TESTS}:
+            failed.append(name)
+            if name in passes:  # or the next run would skip it
+                _record(clone).forget({name})
+        elif is_committed:
+            if not is_same_code(passes.code, code_version(clone), clone):
+                sys.exit(f"The code has changed since {passes.code}, during the run. Run it again.")
+            _record(clone).add(name)  # read again, because another run may have added its parts
     return failed
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="./scripts/test-slow", description=__doc__)
     parser.add_argument("names", nargs="*", default=[""], help="only parts whose names begin so")
-    parser.add_argument("--list", action="store_true", help="show the parts, and which have passed")
-    parser.add_argument("--restart", action="store_true", help="also run the parts that have passed")
+    parser.add_argument("--list", action="store_true", help="show where each part last passed, and whether it is due")
+    parser.add_argument("--restart", action="store_true", help="also run the parts that are not due")
     options = parser.parse_args()
     parts = {
         name: command
@@ -79,21 +98,16 @@ def main() -> None:
     }
     if unknown := [start for start in options.names if not any(name.startswith(start) for name in parts)]:
         parser.error(f"no part begins with {unknown[0]}. --list shows the parts.")
-    passes = Passes(PASSED, code_version())
     if options.list:
-        for name in parts:
-            at = passes.passed_at(name)
-            print(f"{'passed' if name in passes else 'to do':8}{name}{at and f' (passed at {at})'}")
-    elif failed := run(parts, passes, restart=options.restart):
-        sys.exit(f"Failed: {' '.join(failed)}\nWith the same code, the same command repeats only these parts.")
-    elif code_version() != passes.code:
-        sys.exit(f"The code has changed since {passes.code}, during the run. Run it again.")
+        print(*listing(parts), sep="\n")
+    elif failed := run(parts, restart=options.restart):
+        sys.exit(f"Failed: {' '.join(failed)}")
     else:
-        print(f"{len(parts)} of {len(all_parts())} parts were chosen, and have passed at {passes.code or 'this code'}.")
+        print(f"{len(parts)} of {len(all_parts())} parts were chosen, and have passed. {SLOW_PASSES} has the record.")
 
 
 if __name__ == "__main__":
     try:
         main()
     except KeyboardInterrupt:
-        sys.exit("Interrupted. The same command continues.")
+        sys.exit("Interrupted. Without --restart, the same command continues with what is due.")

@@ -32,4 +32,4 @@ jobs:
           ./scripts/test-slow --list
           .venv/bin/python -m pip install -e ".[clients]"
       - name: Run as root, for network namespaces
-        run: sudo -E env "PATH=$PATH" ./scripts/test-slow ${{ matrix.parts }}
+        run: sudo -E env "PATH=$PATH" ./scripts/test-slow --restart ${{ matrix.parts }}

@@ -3,12 +3,13 @@
 import json
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from scripts.passes import Passes, code_version
-from scripts.slow_tests import ROOT, WINE_PARTS, all_parts, run
+from scripts.passes import SLOW_PASSES, code_version
+from scripts.slow_tests import ROOT, WINE_PARTS, all_parts, listing, run
 
 
 def test_every_file_is_in_one_part() -> None:
@@ -26,29 +27,69 @@ def test_every_test_for_windows_runs_under_wine() -> None:
     assert [path.name for path in marked if chosen.isdisjoint((path, *path.parents))] == []
 
 
-def test_only_failed_parts_are_repeated_until_all_have_passed(tmp_path: Path) -> None:
-    log, record = tmp_path / "log", tmp_path / "passed"
-    program = "import sys; open(sys.argv[1], 'a').write(sys.argv[2]); sys.exit(int(sys.argv[3]))"
+def git_in(clone: Path, *arguments: str) -> str:
+    subprocess.run(["git", "-c", "user.name=t", "-c", "user.email=t@t", *arguments], cwd=clone, check=True)
+    return code_version(clone)
 
-    def attempt(version: str = "1", *, restart: bool = False, **codes: int) -> tuple[list[str], str]:
-        log.write_text("")
-        parts = {name: [sys.executable, "-c", program, str(log), name, str(code)] for name, code in codes.items()}
-        return run(parts, Passes(record, version), restart=restart), log.read_text()
 
-    assert attempt(a=0, b=1, c=5) == (["b"], "abc")
-    assert attempt(a=0, b=0, c=5) == ([], "b")
-    assert attempt(a=1, b=0, c=5) == (["a"], "abc")
-    assert attempt(a=0, b=0, c=5, restart=True) == ([], "abc")
-    assert attempt(a=0, b=1) == (["b"], "ab")
-    assert attempt("2", a=1, b=0) == (["a"], "ab")
+def commit(clone: Path, file: str, text: str) -> str:
+    (clone / file).write_text(text)
+    git_in(clone, "add", ".")
+    return git_in(clone, "commit", "-qm", text)
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    git_in(tmp_path, "init", "-q", "clone")
+    commit(tmp_path / "clone", "code", "first")
+    return tmp_path / "clone"
+
+
+def attempt(clone: Path, *, restart: bool = False, **codes: int) -> tuple[list[str], str]:
+    """Run parts with these exit codes. Returns those that failed, and those that ran."""
+    (log := clone.with_name("log")).write_text("")
+    parts = {name: ["sh", "-c", f'printf {name} >>"$0"; exit {code}', str(log)] for name, code in codes.items()}
+    return run(parts, clone, restart=restart), log.read_text()
+
+
+def listed(clone: Path, names: str) -> list[list[str]]:
+    return [line.split()[:2] for line in listing(names, clone)]
+
+
+@pytest.mark.posix("it needs git and sh")
+def test_only_parts_that_are_due_run(clone: Path) -> None:
+    assert attempt(clone, a=0, b=1, c=5) == (["b"], "abc")
+    assert attempt(clone, a=0, b=0, c=5) == ([], "b")
+    assert attempt(clone, a=0, b=0, c=5) == ([], "")
+    assert attempt(clone, a=1, b=0, c=5, restart=True) == (["a"], "abc")
+    assert attempt(clone, a=0, b=0, c=5) == ([], "a")
+
+
+@pytest.mark.posix("it needs git and sh")
+def test_a_pass_lasts_until_the_code_changes(clone: Path) -> None:
+    first = code_version(clone)
+    attempt(clone, b=0, a=0)
+    assert (clone / SLOW_PASSES).read_text() == f"a\t{first}\nb\t{first}\n"
+    assert commit(clone, "CHANGELOG.md", "with the record") != first
+    assert listed(clone, "ac") == [["passed", first], ["due", "never"]]
+    second = commit(clone, "code", "second")
+    assert attempt(clone, a=0, b=1) == (["b"], "ab")
+    assert listed(clone, "ab") == [["passed", second], ["due", first]]
+    (clone / SLOW_PASSES).write_text("a\t12345678\n")
+    assert listed(clone, "a") == [["due", "12345678"]]
+
+
+@pytest.mark.posix("it needs git and sh")
+def test_only_passes_of_committed_code_are_recorded(clone: Path) -> None:
+    with pytest.raises(SystemExit, match="has changed"):
+        run({"a": ["sh", "-c", "echo edited >code"]}, clone)
+    assert attempt(clone, a=0) == ([], "a")
+    assert not (clone / SLOW_PASSES).exists()
 
 
 @pytest.mark.not_wine("it has no git")
 def test_each_change_of_the_code_has_another_version(tmp_path: Path) -> None:
-    def git(*arguments: str) -> str:
-        subprocess.run(["git", "-c", "user.name=t", "-c", "user.email=t@t", *arguments], cwd=tmp_path, check=True)
-        return code_version(tmp_path)
-
+    git = partial(git_in, tmp_path)
     git("init", "-q")
     versions = [git("commit", "-qm", "first", "--allow-empty")]
     for text in ("new", "changed"):
