@@ -22,9 +22,8 @@ _NAMES_PER_EXPORT = 1024
 
 Large models need several exports: a 4-bit 70B model has 1,843 tensors.
 """
-_EDGE = re.compile(r'^"?(\w+)"? -> "?(\w+)"?$', re.MULTILINE)
-_OPERATION = re.compile(r"^\{ (\d+) \[label.*\n((?:(?!\{ \d+ \[label).*\n)*)", re.MULTILINE)
-"""Matches an operation's declaration in DOT text and the lines up to the next declaration, which hold its edges."""
+_LINE = re.compile(r'\n(?:"?([A-Za-z]\w*)"? -> |\d+ -> "?(\w+)|\{ \d+ \[label)')
+"""Matches an operation's input, its output or its declaration in DOT text. The edges follow the declaration."""
 
 
 class LazyGraph(Generic[Name]):
@@ -38,7 +37,7 @@ class LazyGraph(Generic[Name]):
     def __init__(self, named: Mapping[Name, mx.array], roots: Sequence[mx.array]) -> None:
         self._names = {f"named{index}": name for index, name in enumerate(named)}
         self._exports: list[dict[str, list[str]]] = []
-        """For each exported graph, the inputs of each node. The exports differ only in which nodes are named."""
+        """For each exported graph, the inputs of each array. The exports differ only in which arrays are named."""
         # `stop_gradient` gives each root a node of its own, so that a root can also be one of the named arrays.
         of_roots = [(f"root{index}", mx.stop_gradient(root)) for index, root in enumerate(roots)]
         of_names = list(zip(self._names, named.values(), strict=True))
@@ -62,18 +61,20 @@ class LazyGraph(Generic[Name]):
 
 
 def _inputs(arrays: Mapping[str, mx.array]) -> dict[str, list[str]]:
-    """Export the computation graph of `arrays`, and return a map from each graph node to its input nodes."""
+    """Export the computation graph of `arrays`, and return a map from each array to the inputs of its operation."""
     text = io.StringIO()
     mx.export_to_dot(text, *arrays.values(), **arrays)
     inputs: dict[str, list[str]] = {}
-    # Give each operation a unique number. The export's own ids are not unique, because all calls of a compiled function
+    operands: list[str] = []
+    # Tell operations apart by their declarations. Their ids are not unique, because all calls of a compiled function
     # share one primitive.
-    for number, (primitive, edges) in enumerate(_OPERATION.findall(text.getvalue())):
-        for source, target in _EDGE.findall(edges):
-            if target == primitive:
-                inputs.setdefault(str(number), []).append(source)
-            else:
-                inputs[target] = [str(number)]
+    for source, target in _LINE.findall(text.getvalue()):
+        if source:
+            operands.append(source)
+        elif target:
+            inputs[target] = operands
+        else:
+            operands = []
     return inputs
 
 
