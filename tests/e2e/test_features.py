@@ -34,6 +34,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import end
 from meshinfer_testing.small_model import small_model_store
 from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
+from tests import slow_except
 from tests.cli.document_files import letter, write_files
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
 from tests.e2e.vision_mesh import picture, question_about
@@ -160,7 +161,7 @@ def test_the_pool_grows_for_a_long_prompt_and_is_remembered(mesh: LocalMesh, tmp
     assert pool_after(mesh, model, 20) > 1500
 
 
-@pytest.mark.parametrize("engine", ["mlx", "llama"])
+@pytest.mark.parametrize("engine", slow_except(["mlx", "llama"], ["llama"]))
 def test_a_split_model_grows_in_the_same_runners(mesh: LocalMesh, tmp_path: Path, engine: str) -> None:
     file = write_predicting_gguf(tmp_path / "gguf", "llama") / "model.gguf"
     model = add(mesh, file.rename(tmp_path / f"growing-{engine}.gguf"))
@@ -174,7 +175,7 @@ def test_a_split_model_grows_in_the_same_runners(mesh: LocalMesh, tmp_path: Path
     assert runners() == before
 
 
-@pytest.mark.parametrize("engine", ["mlx", "llama"])
+@pytest.mark.parametrize("engine", slow_except(["mlx", "llama"], ["mlx"]))
 def test_a_crowd_gets_more_slots_in_the_same_runners_and_its_own_texts(
     mesh: LocalMesh, tmp_path: Path, engine: str
 ) -> None:
@@ -399,6 +400,7 @@ def choice_of(count: int) -> dict[str, Any]:
     return {"type": "choice", "instructions": "Which?", "criteria": dict.fromkeys(map(str, range(count)))}
 
 
+@pytest.mark.slow
 def test_a_split_hybrid_model_finds_the_state_of_a_decision_in_its_cache(mesh: LocalMesh, tmp_path: Path) -> None:
     model = add(mesh, language_model(tmp_path / "judging", "qwen3_5"))
     split(mesh, model, concurrency="2")

@@ -13,6 +13,8 @@ import pytest
 from meshinfer.system.agent_process import RunningAgent, agent
 from tests.releases.conftest import DATA, copy_home
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = DATA / "0.1.0" / "program.py"
 EXPECTED = json.loads((DATA / "0.1.0" / "expected.json").read_text(encoding="utf-8"))
 

@@ -17,6 +17,8 @@ from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, load_or_make
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
 from tests.releases.conftest import DATA, copy_home
 
+pytestmark = pytest.mark.ci
+
 EXPECTED = json.loads((DATA / "0.3.0" / "expected.json").read_text(encoding="utf-8"))
 
 

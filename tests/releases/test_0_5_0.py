@@ -18,6 +18,8 @@ from meshinfer.system.agent_process import RunningAgent, agent
 from tests.e2e.mesh import IS_EXACT
 from tests.releases.conftest import DATA, copy_home
 
+pytestmark = pytest.mark.ci
+
 EXPECTED = json.loads((DATA / "0.5.0" / "expected.json").read_text(encoding="utf-8"))
 MODEL = EXPECTED["request"]["model"]
 

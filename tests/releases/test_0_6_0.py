@@ -8,9 +8,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from meshinfer.system.agent_process import agent
 from tests.releases.conftest import DATA, copy_home
 from tests.releases.test_0_5_0 import post
+
+pytestmark = pytest.mark.ci
 
 EXPECTED = json.loads((DATA / "0.6.0" / "expected.json").read_text(encoding="utf-8"))
 

@@ -106,7 +106,7 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
         assert set(stages(group)) == {new.node_id}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.posix("it starts the old node with env")
 @pytest.mark.timeout(600)  # that release compiles its own kernels
 def test_the_old_version_is_named_before_a_removal_and_joins_with_the_new_code(model_store: Path) -> None:

@@ -229,6 +229,7 @@ async def test_a_batch_can_be_cancelled_while_the_disk_is_full(tmp_path: Path, m
         assert len(await results(server, (await when(server, batch)).error_file_id)) == 2
 
 
+@pytest.mark.ci
 async def test_another_node_completes_the_batch_of_a_killed_one(tmp_path: Path):
     async with room(tmp_path, 3) as nodes:
         origin, *others = nodes.servers
@@ -244,6 +245,7 @@ async def test_another_node_completes_the_batch_of_a_killed_one(tmp_path: Path):
         assert sum(len(each.backend.requests) for each in others) == 40
 
 
+@pytest.mark.ci
 async def test_any_node_lists_cancels_and_deletes_for_the_key_that_asked(tmp_path: Path):
     async with room(tmp_path, 3) as nodes:
         origin, *others = nodes.servers

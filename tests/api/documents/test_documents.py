@@ -77,6 +77,7 @@ async def test_a_document_is_read_once_and_later_turns_extend_its_prompt(tmp_pat
         assert (second[: len(first)], reads) == (first, ["lease.pdf"])
 
 
+@pytest.mark.ci
 async def test_an_upload_is_read_by_its_id_at_another_node(tmp_path: Path):
     async with room(tmp_path) as nodes:
         first, second = nodes.servers[:2]

@@ -130,6 +130,7 @@ async def test_early_errors_get_a_status_and_later_ones_fail_the_response(tmp_pa
         assert "no memory" in (await server.http("GET", f"{RESPONSES}/{failed}")).json()["error"]["message"]
 
 
+@pytest.mark.ci
 async def test_a_new_origin_writes_the_events_of_the_undisturbed_response(tmp_path: Path):
     image = [{"role": "user", "content": [{"type": "input_image", "image_url": data_url()}]}]
     schema = {"type": "json_schema", "name": "city", "schema": {"type": "object"}, "strict": True}
@@ -192,6 +193,7 @@ async def test_a_chat_completion_is_resumed_and_deleted_at_another_node(tmp_path
         assert (await other.http("GET", url, params={"stream": True})).status_code == 404
 
 
+@pytest.mark.ci
 async def test_any_node_cancels_continues_and_deletes_for_the_key_that_asked(tmp_path: Path):
     async with room(tmp_path, 3) as nodes:
         origin, *others = nodes.servers
@@ -231,6 +233,7 @@ async def test_any_node_cancels_continues_and_deletes_for_the_key_that_asked(tmp
         await nodes.cluster.until(lambda: nodes.copies() == [0, 0, 0])
 
 
+@pytest.mark.ci
 async def test_what_must_not_be_stored_stays_on_its_node(tmp_path: Path):
     cases: list[tuple[dict[str, Any], dict[str, str]]] = [
         ({"prompt_cache_retention": "in_memory"}, {}),

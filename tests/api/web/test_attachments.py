@@ -69,6 +69,7 @@ def send_while_reading(page: Page, name: str) -> Route:
     return held[0]
 
 
+@pytest.mark.ci
 def test_files_of_one_name_arrive_and_every_refusal_and_notice_is_shown(node: Node, page: Page, tmp_path: Path):
     with closing(page.context.new_page()) as printer:
         printer.set_content('<p>Grüße 50,000</p><p style="break-before: page">The end</p>')
@@ -152,7 +153,7 @@ def test_the_pages_of_a_scan_follow_the_model_and_stay_with_their_file(node: Nod
     assert [len(request.image_files) for request in node.backend.requests] == [2, 0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_white_on_transparency_stays_visible_and_an_animation_is_named(node: Node, page: Page):
     large = Image.new("RGBA", (2100, 2100))
     large.paste("white", (500, 500, 1500, 1500))

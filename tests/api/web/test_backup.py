@@ -81,6 +81,7 @@ def test_chats_of_earlier_releases_move_with_files_images_and_versions(node: Nod
     assert [(image.width, image.height) for image in node.backend.requests[-1].image_files] == [(48, 32)]
 
 
+@pytest.mark.ci
 def test_an_older_backup_overwrites_nothing_and_restores_a_deleted_chat(node: Node, page: Page):
     page.get_by_label("Options").click()
     page.get_by_label("System prompt").fill("RULE")

@@ -138,7 +138,7 @@ def notice(page: Page) -> Locator:
     return page.locator("main > .moved")
 
 
-@pytest.mark.parametrize("fault", ["kill", pytest.param("suspend", marks=pytest.mark.ci)])
+@pytest.mark.parametrize("fault", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
 def test_the_page_goes_on_at_another_laptop_and_returns(room: Room, page: Page, fault: str, tmp_path: Path):
     end = begin(room.node, page)
     room.own.kill() if fault == "kill" else room.own.suspend()
@@ -170,6 +170,7 @@ def test_the_page_goes_on_at_another_laptop_and_returns(room: Room, page: Page, 
     assert not room.own.tokens
 
 
+@pytest.mark.slow
 def test_one_loss_is_one_line_although_it_pauses_twice(room: Room, page: Page):
     pace = room.node.run(trio.Event)
     room.node.backend.script = Script(answer="abc", pace=pace, pause="repairing")
@@ -183,7 +184,7 @@ def test_one_loss_is_one_line_although_it_pauses_twice(room: Room, page: Page):
     assert page.evaluate(joined, [anna, anna, {"seconds": 1}, ben]) == [anna | {"seconds": 3}, ben]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_page_whose_first_probe_failed_still_moves(room: Room, open_page: Callable[..., Any], tab: Tab):
     tab.page.route("**/page/failover", lambda route: route.abort(), times=1)
     with open_page(room.own, "#key=" + room.key) as page:
@@ -206,7 +207,7 @@ def test_a_response_outlasts_a_gap_in_the_network(room: Room, page: Page):
     expect(page.locator(".problem, .moved, .event")).to_have_count(0)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_question_for_a_lost_laptop_goes_to_the_next(room: Room, page: Page):
     page.route("**/v1/chat/completions", lambda route: (room.own.kill(), route.abort())[1], times=1)
     say(room.node, page, "Which city?", "Paris.")
@@ -230,6 +231,7 @@ def test_a_removed_key_is_signed_out_and_does_not_move(room: Room, page: Page):
     expect(page.get_by_label("API key")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_the_owners_page_names_what_remains(room: Room, open_page: Callable[..., Any], tmp_path: Path):
     with open_page(room.own, "#key=secret") as page:
         say(room.node, page, "Which city?", "Paris.")
@@ -245,6 +247,7 @@ def test_the_owners_page_names_what_remains(room: Room, open_page: Callable[...,
     assert not room.other.tokens
 
 
+@pytest.mark.ci
 def test_the_name_of_the_mesh_is_only_for_keys_of_clients(room: Room, open_page: Callable[..., Any]):
     port = int(room.own.url.rpartition(":")[2])
     record = MeshName("team.local", "http", port).record

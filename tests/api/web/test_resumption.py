@@ -46,6 +46,7 @@ def test_a_response_goes_on_after_reloads_and_is_then_deleted(node: Node, page: 
     assert httpx.get(f"{deletion.value.url}?stream=true").status_code == 404
 
 
+@pytest.mark.slow
 def test_a_response_that_ended_while_the_tab_was_closed_is_complete(node: Node, page: Page):
     end = begin(node, page)
     page.goto("about:blank")
@@ -71,6 +72,7 @@ def test_one_of_the_remaining_tabs_takes_over(node: Node, page: Page):
     assert len(node.backend.requests) == 1
 
 
+@pytest.mark.ci
 def test_a_question_that_was_not_accepted_before_a_reload_is_sent_again(node: Node, page: Page):
     node.backend.script = Script(answer="fine")
     held = list[Route]()
@@ -83,6 +85,7 @@ def test_a_question_that_was_not_accepted_before_a_reload_is_sent_again(node: No
     assert len(held) == len(node.backend.requests) == 1
 
 
+@pytest.mark.slow
 def test_a_stop_before_the_first_byte_ends_the_response(node: Node, page: Page):
     held = list[Route]()
     page.route(COMPLETIONS, held.append, times=1)
@@ -98,6 +101,7 @@ def test_a_stop_before_the_first_byte_ends_the_response(node: Node, page: Page):
     expect(texts(page)).to_have_text(["early"])
 
 
+@pytest.mark.ci
 def test_a_stop_without_a_network_reaches_the_laptop_at_the_next_visit(node: Node, page: Page):
     begin(node, page)
     with (
@@ -110,6 +114,7 @@ def test_a_stop_without_a_network_reaches_the_laptop_at_the_next_visit(node: Nod
     expect(page.get_by_text("Stopped.", exact=True)).to_be_visible()
 
 
+@pytest.mark.ci
 def test_a_response_that_the_laptops_have_forgotten_can_be_continued(
     start_node: Callable[..., Node], node: Node, page: Page
 ):
@@ -134,6 +139,7 @@ def test_a_private_response_ends_with_its_page(node: Node, page: Page):
     expect(page.get_by_text("This chat was deleted, or was private.")).to_be_visible()
 
 
+@pytest.mark.slow
 def test_a_stream_without_event_numbers_is_not_resumed(node: Node, page: Page):
     body = 'data: {"choices": [{"delta": {"content": "Par"}}]}\n\n'
     page.route(COMPLETIONS, lambda route: route.fulfill(body=body, headers={"x-request-id": "0" * 32}), times=1)

@@ -180,7 +180,7 @@ async def test_a_session_with_usual_settings_stays_in_the_mesh_and_in_the_prefix
         pytest.param(
             agent,
             template,
-            marks=[] if template == "Qwen3.5-4B" and agent in ("codex", "opencode") else pytest.mark.slow,
+            marks=[] if template == "Qwen3.5-4B" and agent == "codex" else pytest.mark.slow,
         )
         for agent in CODING_AGENTS
         for template in ("Qwen3.5-4B", "Qwen3-Coder", "Qwen-Qwen3-0.6B")

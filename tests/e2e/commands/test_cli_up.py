@@ -113,6 +113,7 @@ def test_bench_reports_measurements_prediction_and_memory(running: RunningAgent,
 
 
 @pytest.mark.posix("Windows cannot send this signal to one process")
+@pytest.mark.slow
 def test_interrupted_bench_ends_its_own_agent(tmp_path: Path, model_store: Path):
     link_store(tmp_path, model_store)
     command = [sys.executable, "-m", "meshinfer.cli", "bench", MODEL, "--home", str(tmp_path)]
@@ -202,6 +203,7 @@ def test_signals_end_the_agent_cleanly(tmp_path: Path, how: str, sighup_enabled:
 
 
 @pytest.mark.posix("Windows cannot send this signal to one process")
+@pytest.mark.slow
 def test_ctrl_c_during_the_start_logs_no_engine_error(tmp_path: Path):
     """A terminal sends SIGINT to its foreground process group. The agent's children are not in it."""
     command = [sys.executable, "-m", "meshinfer.cli", "up", "--no-discovery", "--api-port", "0"]
@@ -302,6 +304,7 @@ def test_second_node_joins_with_the_code_and_answers(tmp_path: Path, model_store
 
 
 @pytest.mark.posix("Windows cannot send this signal to one process")
+@pytest.mark.slow
 def test_second_ctrl_c_does_not_wait_for_answers(running: RunningAgent):
     """This must be the last test, because it ends the shared agent."""
     body = {"model": MODEL, "messages": [{"role": "user", "content": "Write a long story."}], "temperature": 0}

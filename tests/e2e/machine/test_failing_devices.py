@@ -140,6 +140,7 @@ def with_runner_patch(directory: Path, monkeypatch: pytest.MonkeyPatch, patch: s
     (directory / "fakes" / "sitecustomize.py").write_text(NO_PROBES + ENGINE + patch)
 
 
+@pytest.mark.slow
 def test_an_interrupted_gpu_continues_with_smaller_chunks(
     tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from meshinfer.cli.agents.pins import models_to_pin
 from meshinfer.cli.app import app
 from meshinfer.system.files import cache_directory
+from tests import slow_except
 from tests.e2e.mesh import LocalMesh, get, local_mesh
 from tests.e2e.test_features import language_model
 from tests.models.hub_kit import forget_hub_settings, use_home
@@ -86,7 +87,7 @@ def is_imported(mesh: LocalMesh, model: str) -> bool:
     return all(each["name"] != model for each in get(mesh.url("alpha"), "/models/found")["found"])
 
 
-@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("store", slow_except(STORES, ["Ollama", "hub cache MLX"]))
 def test_commands_that_only_read_import_nothing(
     mesh: LocalMesh, store: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -141,7 +141,7 @@ def test_two_connected_machines_find_each_other_and_serve(machines: tuple[Machin
     assert_they_serve_together(*machines)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_names_and_pulls_work_when_the_network_appears_later(tmp_path: Path, model_store: Path) -> None:
     tag = uuid.uuid4().hex[:6]
     here, there = f"mi-{tag}-a", f"mi-{tag}-b"

@@ -22,6 +22,7 @@ CHAT = (20.0, 64, 8)
 
 @pytest.mark.parametrize("stages", [1, 3])
 @pytest.mark.parametrize("others", [(32, 2000), (4000, 8)], ids=["decoding", "prefilling"])
+@pytest.mark.ci
 def test_a_chat_waits_for_about_one_step_of_a_batch(stages: int, others: tuple[int, int]):
     (alone,) = TimedPipeline(SMALL_MODEL, stages, 4).run([CHAT])
     requests = [*[(0.0, *others)] * 8, CHAT]
@@ -56,6 +57,7 @@ def test_a_full_queue_of_scripts_does_not_refuse_a_chat():
 
 @pytest.mark.parametrize(("pool_tokens", "slots"), [(200, 2), (22, 4)], ids=["no slot", "no room"])
 @pytest.mark.parametrize("name", KINDS_OF_CACHE)
+@pytest.mark.ci
 def test_a_preempted_session_keeps_its_text(name: str, pool_tokens: int, slots: int):
     scripts = [replace(wanted(number, prompt(20, number), 16, PENALISED), priority=100) for number in (1, 2)]
     chat, pipeline = wanted(3, prompt(40, 7), 6, GREEDY), FragilePipeline(name)

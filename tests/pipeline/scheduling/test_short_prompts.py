@@ -70,6 +70,7 @@ def test_a_prompt_runs_alone_if_it_is_long_or_needs_much_padding():
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma3_text", "qwen3_next"])
+@pytest.mark.ci
 def test_chats_share_steps_after_a_cache_hit_and_keep_their_snapshots(name: str):
     system = prompt(40)
 
@@ -114,6 +115,7 @@ def test_a_prompt_leaves_its_group_when_it_is_prefilled_or_cancelled():
 
 
 @pytest.mark.parametrize("step", [1, 2, 3])
+@pytest.mark.ci
 def test_a_stage_is_lost_during_a_shared_prefill(step: int):
     pipeline = sharing("qwen3_next", losses=(Loss(step, victim=2, reach=2),))
     assert pipeline.run(STAGGERED) == alone("qwen3_next", STAGGERED)
@@ -137,6 +139,7 @@ def test_a_chat_keeps_its_pace_beside_a_large_batch(stages: int):
     assert {len(each) for each in batch} == {300}
 
 
+@pytest.mark.ci
 def test_large_states_survive_sessions_that_join_and_leave(monkeypatch: pytest.MonkeyPatch):
     sizes = {"linear_key_head_dim": 128, "linear_value_head_dim": 160, "num_hidden_layers": 3}
     monkeypatch.setitem(CONFIGS, "qwen3_next", CONFIGS["qwen3_next"] | sizes)

@@ -140,19 +140,19 @@ def check(found: list[Pipeline], best: int | None) -> None:
     assert best <= found[0].cuts.cost <= best * CLOSE
 
 
-@pytest.mark.parametrize("seed", slow_except(range(150), range(50)))
+@pytest.mark.parametrize("seed", slow_except(range(150), range(20)))
 def test_pipelines_of_up_to_five_nodes_are_optimal(seed: int):
     problem = random_problem(seed, 2 + seed % 4, 7)
     check(quickest(problem), by_brute_force(problem, [problem.host(i) for i in range(len(problem.nodes))]))
 
 
-@pytest.mark.parametrize("seed", slow_except(range(50), range(10)))
+@pytest.mark.parametrize("seed", slow_except(range(50), range(5)))
 def test_pipelines_of_six_nodes_are_optimal(seed: int):
     problem = random_problem(1000 + seed, 6, 6)
     check(quickest(problem), by_brute_force(problem, [problem.host(i) for i in range(6)]))
 
 
-@pytest.mark.parametrize("seed", slow_except(range(16), range(6)))
+@pytest.mark.parametrize("seed", slow_except(range(16), range(3)))
 def test_deep_models_with_long_prompts_are_optimal(seed: int):
     """These are too large for the exact search. Compared with all orders, each with its best cuts."""
     shallow = random_problem(7000 + seed, 3 + seed % 2, layers := 90 - 20 * (seed % 2))
@@ -184,7 +184,7 @@ def all_groups(problem: Problem) -> list[StageHost]:
     ]
 
 
-@pytest.mark.parametrize("seed", slow_except(range(100), range(40)))
+@pytest.mark.parametrize("seed", slow_except(range(100), range(15)))
 def test_tensor_groups_are_optimal(seed: int):
     problem = random_problem(2000 + seed, 2 + seed % 5, 6)
     every = all_groups(problem)
@@ -195,7 +195,7 @@ def test_tensor_groups_are_optimal(seed: int):
     check(quickest_with_groups(problem, groups(problem), (), 1), min(priced, default=None))
 
 
-@pytest.mark.parametrize("seed", slow_except(range(60), range(20)))
+@pytest.mark.parametrize("seed", slow_except(range(60), range(8)))
 def test_hybrids_are_optimal(seed: int):
     problem = random_problem(3000 + seed, 3 + seed % 2, 5)
     singles = [problem.host(i) for i in range(len(problem.nodes))]
@@ -221,7 +221,7 @@ def test_local_search_alone_is_nearly_optimal(monkeypatch: pytest.MonkeyPatch):
     assert sum(ratios) / len(ratios) < 1.02
 
 
-@pytest.mark.parametrize("seed", slow_except(range(40), range(15)))
+@pytest.mark.parametrize("seed", slow_except(range(40), range(6)))
 def test_minimised_cost_equals_the_prediction(seed: int):
     """The searches use integer picoseconds, the cost model uses seconds. For pipelines, groups and hybrids."""
     problem = random_problem(5000 + seed, 4, 6)

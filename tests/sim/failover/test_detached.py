@@ -27,7 +27,7 @@ STORED = RequestHeader("ab" * 16, "stored", "", "phantom/model", life_seconds=36
 CONVERSATION = bytes(range(251)) * 4000
 
 
-@pytest.mark.parametrize("first_seed", slow_except(range(0, 1000, RUNS_PER_CASE), (0, 10)))
+@pytest.mark.parametrize("first_seed", slow_except(range(0, 1000, RUNS_PER_CASE), (0,)))
 def test_a_response_equals_the_undisturbed_one_or_fails_clearly(first_seed: int):
     runs = [ChaosRun(seed).play() for seed in range(first_seed, first_seed + RUNS_PER_CASE)]
     assert any(run.faults and not run.error for run in runs)

@@ -25,6 +25,8 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
 
+pytestmark = pytest.mark.ci
+
 USUAL = Workload(1024, 4)
 _PLAIN = model_card(layer_bytes=(64 * MIB,) * 4, kv_elements_per_token=64)
 _LAYER = replace(_PLAIN.layers[0], state_elements=MIB // STATE_ELEMENT_BYTES, flops_per_token=10**6)
