@@ -4,8 +4,9 @@ replaced.
 
 from __future__ import annotations
 
-import itertools
 from functools import partial
+
+import trio
 
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.models.versions import is_superseded
@@ -17,7 +18,7 @@ TRIM_SECONDS = 10.0
 The cache leaves at least 1 GiB of the disk free, and a gigabit download takes about this long to fill that.
 """
 TRIMS_PER_EXPIRY = 30
-"""Expired blocks are deleted only once in this many trims, because that requires listing all files.
+"""Expired blocks are deleted only once in this many `TRIM_SECONDS`, because that requires listing all files.
 
 Raising the value keeps expired blocks for longer.
 """
@@ -26,9 +27,12 @@ Raising the value keeps expired blocks for longer.
 async def keep_cache_bounded(this_node: ThisNode) -> None:
     """Periodically trim the disk cache and delete the blocks of superseded weights, until cancelled."""
     store = this_node.block_store
-    for count in itertools.count(1):
+    expired_at = trio.current_time()
+    while True:
         await sleep_to_tick(TRIM_SECONDS)
-        await this_node.in_thread(store.trim if count % TRIMS_PER_EXPIRY else store.expire)
+        if is_due := trio.current_time() > expired_at + (TRIMS_PER_EXPIRY - 1) * TRIM_SECONDS:
+            expired_at = trio.current_time()
+        await this_node.in_thread(store.expire if is_due else store.trim)
         for model_id, digest in await this_node.in_thread(store.models):
             nodes = this_node.mesh.topology().nodes
             is_placed = any(placement.model_digest == digest for card in nodes for placement in card.placements)
