@@ -346,6 +346,9 @@ class FakeRunner:
                 self.expected.add(token)
             case OriginGone() | ClearCache() | GiveWay():
                 self._mailbox.put(message)
+            case SlowHeartbeats():
+                self._has_slow_heartbeats = message.is_on
+                self._pause.cancel()
             case StopRunner():
                 self.die("stopped")
             case TakeConnection():
@@ -421,9 +424,6 @@ class FakeRunner:
                     self._seat = message
                     self._say(Listening(self.port, b"fake"))
                     self._nursery.start_soon(self._thread.run, partial(self._work, message))
-                case SlowHeartbeats():
-                    self._has_slow_heartbeats = message.is_on
-                    self._pause.cancel()
                 case Rebind():
                     assert self._seat is not None
                     self._seat = self._seat.rebound(message)

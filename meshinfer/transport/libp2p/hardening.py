@@ -167,7 +167,8 @@ def acknowledge_seldom(stream: INetStream) -> None:
 def remove_auto_connector(swarm: Swarm) -> None:
     """Stop the library from dialling addresses that peers put into their gossip. Membership decides whom to dial."""
 
-    async def connect_nobody(*_nursery: trio.Nursery) -> None:
+    async def connect_nobody(nursery: trio.Nursery | None = None) -> None:
+        del nursery
         await trio.lowlevel.checkpoint()
 
     swarm.auto_connector.maybe_connect = connect_nobody
