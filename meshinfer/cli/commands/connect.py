@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
 from meshinfer.api.spec.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
-from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_client import login_key
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.cli.agent_client import login_key, post
 from meshinfer.cli.agents.agent_lookup import agent_url, meant_model, model_capabilities, usable_context
 from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS, models_to_use, warn_of_short_context
 from meshinfer.cli.coding_setup.places import Invocation, Served
@@ -44,11 +45,11 @@ def connect(
 
     url = agent_url(api, home)
     chosen = meant_model(url, api_key, model).name if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
-    context = usable_context(url, api_key, chosen) or AGENT_CONTEXT
+    context, takes_images = _facts(url, api_key, chosen)
     key = "YOUR_API_KEY" if login_key(url) else api_key or "unused"
     values = {"address": url, "model": chosen, "key": key, "context": str(context)}
     known = known.for_shell(user_shell())
-    if "vision" in model_capabilities(url, api_key).get(chosen, ()):
+    if takes_images:
         known = known.with_images()
     out.print(known.lines(values), soft_wrap=True)
     if known.hint:
@@ -64,3 +65,14 @@ def connect(
             lines += [f"  {each}{'' if each.can_override else ' (launch cannot override it)'}" for each in conflicts]
             lines.append(f"Change them, or use `meshinfer launch {agent.program}`, which overrides them for one run.")
             err.print("\n".join(lines), style="yellow", soft_wrap=True)
+
+
+def _facts(url: str, api_key: str, model: str) -> tuple[int, bool]:
+    """The model's usable context, and whether it takes images."""
+    if (context := usable_context(url, api_key, model)) is None:
+        # The mesh does not list a model in another program's store. Showing it imports nothing.
+        with suppress(MeshinferError):
+            shown = post(url, api_key, "/api/show", {"model": model})
+            family = shown["details"]["family"]
+            return shown["model_info"][f"{family}.context_length"], "vision" in shown["capabilities"]
+    return context or AGENT_CONTEXT, "vision" in model_capabilities(url, api_key).get(model, ())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-import shlex
+import re
+import sys
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -27,8 +28,9 @@ READING = {
     "show {0}": "llama",
     "plan {0}": "tokens/s",
     "plan {0} --draft {1}": "tokens/s",
+    "connect opencode --model {0}": r'"context": (4096|8192)\b',
 }
-"""Commands that import nothing, with a part of their output."""
+"""Commands that import nothing, with a pattern of their output."""
 IMPORTING = (
     "run {0} Hi --max-tokens 1",
     "chat {0} Hi --max-tokens 1",
@@ -37,6 +39,8 @@ IMPORTING = (
     "bench {0} -p 8 -n 2 -r 1",
     "cp {0} copy",
     "create made -f -",
+    "launch claude --model {0}",
+    "batch run {0} {rows} {{text}} --max-tokens 1",
 )
 _numbers = count(10)
 
@@ -53,6 +57,8 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, model_store: Path) -> Iterato
         patch.delenv("OLLAMA_MODELS", raising=False)
         patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setattr(constants, "HF_HUB_OFFLINE", True)
+        patch.setattr("meshinfer.cli.commands.launch.find_program", lambda _: sys.executable)
+        patch.setattr("meshinfer.cli.commands.launch.replace_process", lambda *_: None)
         with local_mesh(directory, model_store, ("alpha",)) as started:
             yield started
 
@@ -76,7 +82,9 @@ def new_model(mesh: LocalMesh, store: str) -> str:
 
 
 def output_of(mesh: LocalMesh, command: str, *models: str) -> str:
-    arguments = [*shlex.split(command.format(*models)), "--home", str(mesh.directory / "alpha")]
+    (rows := mesh.directory / f"rows{next(_numbers)}.csv").write_text("text\nHi\n")
+    arguments = [each.format(*models, rows=rows) for each in command.split()]
+    arguments += ["--home", str(mesh.directory / "alpha")]
     result = CliRunner().invoke(app, arguments, input=f"FROM {models[0]}" if command.endswith("-") else "")
     assert result.exit_code == 0, f"{arguments}: {result.output} {result.exception!r}"
     return result.output
@@ -92,7 +100,7 @@ def test_commands_that_only_read_import_nothing(
 ) -> None:
     model, draft = new_model(mesh, store), new_model(mesh, store)
     for command, expected in READING.items():
-        assert expected in output_of(mesh, command, model, draft), command
+        assert re.search(expected, output_of(mesh, command, model, draft)), command
     assert len(models_to_pin(mesh.directory / "alpha", [model])) == 1
     assert not capsys.readouterr().err
     assert not is_imported(mesh, model)
