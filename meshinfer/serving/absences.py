@@ -15,7 +15,7 @@ been back for `STAY_SECONDS`, and no model moves to it before that.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -91,6 +91,8 @@ class Absence:
     """Whether the node's agent has left or closed its connections, so that its layers are no longer in memory."""
     earlier_gap_seconds: float = 0.0
     """Absence time carried over from before `since`, if the node returned only briefly in between."""
+    stalls: bool = False
+    """Whether the node runs, but its connections to this node stall (`mesh.stalls`)."""
 
     @property
     def follows_brief_return(self) -> bool:
@@ -134,6 +136,9 @@ class NodeAway(NoRoom):
         verb, them = ("have", "them") if absent[1:] else ("has", "it")
         since = f"{latest.time_of_day} ({format_wait(latest.earlier_gap_seconds + self.seconds)})"
         remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
+        if stalling := format_list(sorted(each.card.name for each in absent if each.stalls)[:8]):
+            check = f"the link to {stalling} connects and then stalls, so check a VPN or filter, or use another network"
+            remedy = check if all(each.stalls for each in absent) else f"{check}; `meshinfer doctor` covers the others"
         remedy += f"; `meshinfer pull {model_id}` gets another copy" if lacks_files else ""
         state = "missing"
         if all(each.card.paused for each in absent):
@@ -203,6 +208,8 @@ class Absences:
         """Each instance's last ready state or, if it was never ready, its last state with all nodes present."""
         self.deletions: Mapping[ModelId, int] = {}
         """The time of each model's latest deletion."""
+        self.stalling: Callable[[], AbstractSet[NodeId]] = frozenset
+        """Returns the nodes that run behind a link that stalls."""
 
     def update(
         self,
@@ -238,6 +245,10 @@ class Absences:
         self._cards = live
         recent = [(node, each) for node, each in self.absent.items() if now < each.since + self._remembered_seconds]
         self.absent = dict(recent[-MOST_REMEMBERED:])
+        stalling = self.stalling() if recent else ()
+        for node, each in self.absent.items():
+            if each.stalls != (node in stalling and not each.card.takes_nothing):
+                self.absent[node] = replace(each, stalls=not each.stalls)
         self._follow({each.instance_id: each for each in instances})
 
     def delay(self, failover: Failover, absent: Collection[Absence]) -> float:

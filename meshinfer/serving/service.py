@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import trio
 
-from meshinfer.base.ids import InstanceId
+from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.caches.seat_blocks import SeatBlocks
@@ -30,6 +30,7 @@ from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.service import DRAIN_SECONDS, Sessions
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.model_records import CLIENT_KEY
+from meshinfer.wire.warning_topics import WarningTopic
 
 JUST_USED_SECONDS = 2.0
 """A seat counts as working for this long after a session, so that polling once a second misses no short response."""
@@ -153,6 +154,7 @@ class Serving(NamedTuple):
 
     async def run(self) -> None:
         """Run all services until cancelled. All runners have ended when this returns."""
+        self.planner.node_waits.absences().stalling = partial(_stalling_nodes, self.this_node)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.seats.run, name="seats")
             nursery.start_soon(self.planner_client.repairs.run, name="repairs")
@@ -187,6 +189,12 @@ class Serving(NamedTuple):
                 nursery.start_soon(self.detached.run, name="detached requests")
             if self.batches is not None:
                 nursery.start_soon(self.batches.run, name="batches")
+
+
+def _stalling_nodes(this_node: ThisNode) -> set[NodeId]:
+    """The nodes behind a link that stalls, if they are absent. Such a member is alive just after each reconnection."""
+    warns = this_node.own_card().warning_topic == WarningTopic.STALLED_LINK
+    return {each.node_id for each in this_node.mesh.members() if each.stalls or (warns and each.state == "alive")}
 
 
 def _removed_keys(registry: ReplicatedRegistry) -> frozenset[str]:

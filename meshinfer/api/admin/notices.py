@@ -13,7 +13,6 @@ from meshinfer.serving.instances import Instance, instances
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.interruptions import Interruption
-from meshinfer.wire.warning_topics import WarningTopic
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +82,8 @@ class News:
             if self._cards[node].takes_nothing or node in left:
                 yield f"{names[node]} left."
             elif now - self._silent_since.setdefault(node, now) >= LOST_SECONDS:
-                own = topology.by_id.get(self.own) if self.own else None
-                is_explained = own is not None and own.warning_topic == WarningTopic.STALLED_LINK
-                question = "" if is_explained else " Is it switched off, asleep or out of the network?"
-                yield f"{names[node]} was lost.{question}"
+                # Guess no cause: it can take a minute to tell a link that stalls from a laptop that sleeps.
+                yield f"{names[node]} was lost. `meshinfer doctor` says what to check."
                 self._lost.add(node)
             else:
                 continue

@@ -52,6 +52,7 @@ def test_short_silence_is_no_news(tell):
     assert tell(card("anna"), now=3) == []
     (lost,) = tell(card("anna"), now=3 + LOST_SECONDS)
     assert lost.startswith("ben was lost.")
+    assert "asleep" not in lost, "its link may yet turn out to stall"
     assert tell(card("anna"), card("ben"), now=20) == ["ben is back."]
 
 

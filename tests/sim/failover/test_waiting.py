@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -172,6 +173,21 @@ async def test_a_new_request_is_refused_with_the_name_of_the_node(autojump_clock
         with pytest.raises(NodeAway, match=r"needs node1, which has been missing since \d\d:\d\d:\d\d") as refused:
             await cluster.ask(own, cluster.request(PROMPT, TOKENS, deadline_seconds=7))
         assert (status_of(refused.value), "retry-after" in headers_of(refused.value)) == (503, True)
+
+
+async def test_nobody_is_told_to_wake_a_node_whose_link_stalls(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with room() as cluster:
+        own, other = cluster.nodes
+        disconnect(cluster, other)
+        await trio.sleep(10)
+        members = own.mesh.members()
+        for stalls, advice in ((True, r"^(?!.*Wake).*link to node1 connects and then stalls"), (False, "Wake it")):
+            # The simulated network has no packet sizes, so give the mesh its verdict.
+            monkeypatch.setattr(own.mesh, "members", partial(tuple, [replace(each, stalls=stalls) for each in members]))
+            with pytest.raises(NodeAway, match=advice):
+                await cluster.ask(own, cluster.request(PROMPT, TOKENS, deadline_seconds=7))
 
 
 async def test_a_node_that_would_not_help_is_not_blamed(autojump_clock: MockClock) -> None:
