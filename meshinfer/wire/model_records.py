@@ -6,10 +6,11 @@
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but own models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
-    load       a model id   it is loaded after restarts (`serving.placement.load_decisions`, as the next three)
+    load       a model id   it is loaded after restarts (`serving.placement.load_decisions`, as the next four)
     unload     a model id   a user has unloaded it
     reuse      a model id   it is wanted again after the unload with the same `at_ms`
     expiry     a model id   it was evicted, or idle for too long
+    keep-alive a model id   a client has set the idle time after which its instances of that moment are unloaded
     client-key a SHA-256    the key with this hash belongs to the client `label` (`api.security.client_keys`)
     mesh-name  "name"       the mesh has the host name `label` (`wire.mesh_name`)
     namesake   a model id   on this node it means `model_id`; derived from the cards, and never stored
@@ -31,7 +32,8 @@ from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 RECORDS = "model-records/1"
 OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
-LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY)
+KEEP_ALIVE = "keep-alive"
+LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)
 CLIENT_KEY = "client-key"
 MESH_NAME = "mesh-name"
 NAMESAKE = "namesake"

@@ -75,7 +75,10 @@ class ChosenPlacements:
             await self._record(replace(choice, is_remembered=True))
 
     async def forget(self, model_id: ModelId) -> None:
-        if model_id in self.latest:
+        """Write a tombstone, even without a known choice: a node that is away may have made one."""
+        absences = self._waits.absences()
+        is_away = any(model_id in each.model_ids for each in absences.absent.values())
+        if model_id in self.latest or is_away or self._node.model_cards.holders(model_id):
             await self._record(ChosenPlacement(model_id, 0))
 
     async def exchange(self) -> None:

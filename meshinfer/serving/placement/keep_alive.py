@@ -3,6 +3,8 @@
 The limit is the shortest `--keep-alive` among the instance's nodes, unless the latest request set a shorter one. A
 pinned model stays loaded forever. The first stage's node stores the requested keep-alive, and other nodes query that
 node. `demand` polls the limit, and unloads the instance.
+
+A change is also a replicated record (`load_decisions`), for a first stage that is away or takes over later.
 """
 
 from __future__ import annotations
@@ -16,7 +18,9 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.placement.eviction import SETTLE_SECONDS
+from meshinfer.serving.placement.load_decisions import LoadDecisions
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import KEEP_LOADED, STAYS_LOADED, KeepLoaded
@@ -31,31 +35,53 @@ _FOREVER_SECONDS = 1e18
 class KeepAlive:
     """The keep-alive times of instances. `idle_seconds` returns a negative time for an instance that is busy."""
 
-    def __init__(self, this_node: ThisNode, idle_seconds: Callable[[Instance], float]) -> None:
+    def __init__(
+        self, this_node: ThisNode, idle_seconds: Callable[[Instance], float], decisions: LoadDecisions | None = None
+    ) -> None:
         self._this_node, self._idle_seconds = this_node, idle_seconds
+        self._decisions = decisions or LoadDecisions(this_node, ModelRegistry())
         self._asked: dict[InstanceId, tuple[float, float]] = {}
         """For each instance, the keep-alive in seconds that a client last requested, and the time of that request."""
+        self._asked_at_ms: dict[InstanceId, int] = {}
+        """The same time on the wall clock, which goes on during a sleep."""
+        self._seen_at_ms: dict[InstanceId, int] = {}
+        """When this node first saw each instance, on the wall clock."""
         this_node.transport.serve(KEEP_LOADED, self._on_keep_loaded)
         this_node.transport.serve(STAYS_LOADED, self._on_stays_loaded)
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
-        """Set the keep-alive of all instances of a model to `seconds`. Nodes that do not reply are skipped."""
-        for instance in self._this_node.instances():
-            if instance.placement.model_id == model_id:
-                first_node, request = instance.placement.seats[0].node_id, KeepLoaded(instance.instance_id, seconds)
-                if first_node == self._this_node.node_id:
-                    self._asked[instance.instance_id] = seconds, trio.current_time()
-                    continue
-                try:
-                    await self._this_node.mesh.call(first_node, KEEP_LOADED, encode(request), CALL_SECONDS)
-                except MeshinferError as error:
-                    log.info("the keep-alive of %s could not be set: %s", model_id, error)
+        """Set the keep-alive of all instances of a model to `seconds`. Nodes that do not reply learn it later."""
+        instances = self._this_node.instances_of(model_id)
+        is_recorded = {self._recorded_seconds(each) for each in instances} == {seconds}
+        for instance in instances:
+            first_node, request = instance.placement.seats[0].node_id, KeepLoaded(instance.instance_id, seconds)
+            if first_node == self._this_node.node_id:
+                self._set(instance, seconds)
+                continue
+            try:
+                await self._this_node.mesh.call(first_node, KEEP_LOADED, encode(request), CALL_SECONDS)
+            except MeshinferError as error:
+                log.info("the keep-alive of %s could not be set: %s", model_id, error)
+        if not is_recorded:
+            await self._decisions.note_keep_alive(model_id, min(seconds, _FOREVER_SECONDS))
+
+    def _set(self, instance: Instance, seconds: float) -> None:
+        self._asked[instance.instance_id] = seconds, trio.current_time()
+        self._asked_at_ms[instance.instance_id] = self._decisions.now_ms(instance.placement.model_id)
+
+    def _recorded_seconds(self, instance: Instance, after_ms: int = 0) -> float | None:
+        """The keep-alive in the model's record, unless that is older than the instance or than `after_ms`."""
+        seconds = self._decisions.keep_alive_after(max(after_ms, self._seen_ms(instance)), instance.placement.model_id)
+        return math.inf if seconds is not None and seconds >= _FOREVER_SECONDS else seconds
+
+    def _seen_ms(self, instance: Instance) -> int:
+        return self._seen_at_ms.setdefault(instance.instance_id, self._decisions.now_ms(instance.placement.model_id))
 
     async def _on_keep_loaded(self, _peer: NodeId, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         request = decode(KeepLoaded, payload)
-        if self._this_node.instance(request.instance_id):
-            self._asked[request.instance_id] = request.seconds, trio.current_time()
+        if instance := self._this_node.instance(request.instance_id):
+            self._set(instance, request.seconds)
         return b""
 
     async def seconds_until_unload(self, instance: Instance) -> float:
@@ -78,8 +104,10 @@ class KeepAlive:
         return encode(KeepLoaded(request.instance_id, min(request.seconds, await self.seconds_until_unload(instance))))
 
     def forget_unloaded(self) -> None:
-        """Drop the client-requested keep-alive times of instances that no longer exist."""
-        self._asked = {key: asked for key, asked in self._asked.items() if self._this_node.instance(key)}
+        """Drop the client-requested keep-alive times of instances that no longer exist, and note the new instances."""
+        self._seen_at_ms = {each.instance_id: self._seen_ms(each) for each in self._this_node.instances()}
+        self._asked = {key: asked for key, asked in self._asked.items() if key in self._seen_at_ms}
+        self._asked_at_ms = {key: self._asked_at_ms[key] for key in self._asked}
 
     def seconds(self, instance: Instance, now: float) -> float:
         """The idle time after which an instance is unloaded."""
@@ -93,5 +121,7 @@ class KeepAlive:
         cards = self._this_node.mesh.topology().by_id
         of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
         asked, _ = self._asked.get(instance.instance_id, (math.inf, 0.0))
+        if (missed := self._recorded_seconds(instance, self._asked_at_ms.get(instance.instance_id, 0))) is not None:
+            asked = missed
         keep_alive = min((limit for limit in of_nodes if limit), default=math.inf)
         return math.inf if instance.placement.model_id in self._this_node.pinned() else min(keep_alive, asked)

@@ -1,12 +1,13 @@
 """Keeps loads and unloads as replicated records, so that they also reach a node that was away.
 
-    record    written when                                           effect on a node that learns of it
-    ────────  ─────────────────────────────────────────────────────  ────────────────────────────────────────────────
-    load      a load is remembered                                   its own earlier load takes the new options
-    unload    a user unloads the model                               forgets its earlier load; instances are deleted
-    reuse     the model is requested after that unload, or has       instances stay
-              other instances
-    expiry    a remembered model is evicted, or idle for too long    does not load it again until its next start
+    record      written when                                         effect on a node that learns of it
+    ──────────  ───────────────────────────────────────────────────  ───────────────────────────────────────────────
+    load        a load is remembered                                 its own earlier load takes the new options
+    unload      a user unloads the model                             forgets its earlier load; instances are deleted
+    reuse       the model is requested after that unload, or has     instances stay
+                other instances
+    expiry      a remembered model is evicted, or idle for too long  does not load it again until its next start
+    keep-alive  a request changes the model's keep-alive             its earlier instances take that time
 
 A record's stamp exceeds those of all the model's records that its author knows. So clocks decide only between commands
 whose nodes were apart. Requests leave no stamp. Each node compares its last one with the time of a new unload, converted
@@ -30,7 +31,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.registry import ModelRegistry
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.wire.model_records import EXPIRY, LOAD, LOAD_KINDS, REUSE, UNLOAD, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import EXPIRY, KEEP_ALIVE, LOAD, LOAD_KINDS, REUSE, UNLOAD, ModelRecord, ModelSettings
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +58,8 @@ class LoadDecisions:
         self.agreed = registry.agreed
         self._used_at_ms: dict[ModelId, int] = {}
         """When each model was last requested on this node, by its own clock."""
+        self._loaded_at_ms: dict[ModelId, int] = {}
+        """When each model's load was last remembered on this node, by its own clock."""
         self._stored = {each.slot: each.at_ms for each in registry.records}
         """The stamps of the records from before this start."""
         self._learned_at_ms: dict[tuple[str, str], tuple[int, int]] = {}
@@ -84,6 +87,16 @@ class LoadDecisions:
         """The options of the model's latest load, as they were passed to `note_load`."""
         return str(self._parameter(LOAD, model_id, "options") or "")
 
+    def keep_alive_after(self, at_ms: int, model_id: ModelId) -> float | None:
+        """The keep-alive in seconds that a client has set after `at_ms` on this node's clock, and after the last load."""
+        seconds, at_ms = (
+            self._parameter(KEEP_ALIVE, model_id, "seconds"),
+            max(at_ms, self._loaded_at_ms.get(model_id, 0)),
+        )
+        if not isinstance(seconds, int | float) or self.stamp(LOAD, model_id) > self.stamp(KEEP_ALIVE, model_id):
+            return None
+        return seconds if self.is_after(at_ms, KEEP_ALIVE, model_id) else None
+
     def now_ms(self, model_id: ModelId) -> int:
         """The present time on this node's clock, which counts as later than the model's known records."""
         return max(*(self._learned_ms(kind, model_id) for kind in (UNLOAD, EXPIRY)), _clock_ms())
@@ -100,7 +113,11 @@ class LoadDecisions:
             self._is_due.set()
 
     async def note_load(self, model_id: ModelId, at_ms: int, options: str) -> None:
+        self._loaded_at_ms[model_id] = _clock_ms()
         await self._registry.note([_record(LOAD, model_id, at_ms, options=options)])
+
+    async def note_keep_alive(self, model_id: ModelId, seconds: float) -> None:
+        await self._registry.note([self._timed_record(KEEP_ALIVE, model_id, seconds=seconds)])
 
     async def note_unload(self, model_id: ModelId, *, keeps_instances: bool) -> None:
         """Record an unload, and wait briefly until the other nodes have it."""
@@ -188,8 +205,9 @@ class LoadDecisions:
         record = self._registry.find(kind, model_id)
         return record.settings.parameters.get(name) if record else None
 
-    def _timed_record(self, kind: str, model_id: ModelId) -> ModelRecord:
-        return _record(kind, model_id, self.next_stamp(model_id), author=self._node.node_id, clock_ms=_clock_ms())
+    def _timed_record(self, kind: str, model_id: ModelId, **parameters: Any) -> ModelRecord:
+        at_ms = self.next_stamp(model_id)
+        return _record(kind, model_id, at_ms, author=self._node.node_id, clock_ms=_clock_ms(), **parameters)
 
 
 def _record(kind: str, model_id: ModelId, at_ms: int, **parameters: Any) -> ModelRecord:

@@ -57,8 +57,10 @@ def test_a_node_that_was_away_deletes_its_layers_unless_they_were_pulled_again(m
     chat(mesh, "gone", question(5))
     assert len(copies(mesh, "beta", "gone")) == 2
     mesh.delete_all("alpha")
-    command(mesh, "beta", "load", "gone")
-    assert "gone" in (mesh.directory / "beta" / "loads.json").read_text()
+    loads = mesh.directory / "beta" / "loads.json"
+    for model in ("again", "gone"):
+        command(mesh, "beta", "load", model)
+        assert model in loads.read_text()
     end(mesh.agents["beta"].process)
     assert "Still on beta: some layers, until that laptop is back" in command(mesh, "alpha", "rm", "gone")
     wait_until(lambda: "gone" not in listed(mesh, "alpha"), SETTLE_SECONDS, "alpha does not wait for beta's layers")
@@ -73,7 +75,7 @@ def test_a_node_that_was_away_deletes_its_layers_unless_they_were_pulled_again(m
         "beta follows",
     )
     assert not copies(mesh, "beta", "gone")
-    assert "gone" not in (mesh.directory / "beta" / "loads.json").read_text()
+    assert loads.read_text() == "[]", "a deletion ends a remembered load, also if the model was pulled again"
     assert copies(mesh, "beta", "again")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 from collections.abc import Awaitable, Callable
@@ -34,6 +35,7 @@ A, B = ModelId("a"), ModelId("b")
 MODELS = [model_card((8 * MIB,) * 4, model_id=name, digest=f"{index:02x}" * 24) for index, name in enumerate((A, B))]
 HOUR = 3600.0
 SETTLE_SECONDS = 20.0
+KEEP_ALIVE_SECONDS = {"expire": 0.0, "keep briefly": 15.0, "keep": math.inf}
 
 
 @dataclass
@@ -50,15 +52,17 @@ class Room:
         node, model_id = self.node(at), ModelId(subject)
         backend = ServingBackend(node.serving, node.serving.this_node.model_path)
         with node.clocks.worn():
-            if command == "load":
-                await backend.place(place := Place(model_id, Workload(size, 1), Constraints(), replaces=True))
+            if command in {"load", "choose"}:
+                constraints = Constraints(nodes=(node.node_id,) if command == "choose" else ())
+                place = Place(model_id, Workload(size, 1), constraints, replaces=True, is_fixed=command == "choose")
+                await backend.place(place)
                 await backend.remember(place)
             elif command == "unload":
                 await unload_everywhere(backend, model_id)
             elif command == "ask":
                 await self.cluster.ask(node, self.cluster.request((1, 2), 2, model_id=model_id))
-            elif command == "expire":
-                await backend.keep_loaded(model_id, 0.0)
+            elif command in KEEP_ALIVE_SECONDS:
+                await backend.keep_loaded(model_id, KEEP_ALIVE_SECONDS[command])
             elif command in {"cache on", "cache off"}:
                 await backend.cache.switch_mesh(on=command == "cache on")
             elif command in {"add key", "remove key"}:
@@ -215,6 +219,52 @@ def test_a_model_that_expired_meanwhile_returns_only_with_a_restart() -> None:
         assert A in room.loaded()
 
     play(scenario, ON_FIRST, (0.0, HOUR))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("command", slow_except(["unload", "load"], ["unload"]))
+def test_a_split_that_was_chosen_apart_yields_to_a_later_command(command: str) -> None:
+    async def scenario(room: Room) -> None:
+        await room.leave(1, "apart")
+        await room.do(1, "choose")
+        await room.do(0, command)
+        await room.come_back(1)
+        for node in room.cluster.live():
+            assert node.serving.chosen_returns
+            assert node.serving.chosen_returns.choices.latest[A].placement is None
+
+    play(scenario, (100, 100))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("ahead_seconds", slow_except([HOUR, -HOUR], [HOUR]))
+def test_a_keep_alive_reaches_an_instance_that_was_away(ahead_seconds: float) -> None:
+    async def scenario(room: Room) -> None:
+        await room.do(1, "ask")
+        await room.leave(1, "asleep")
+        await room.do(0, "keep briefly")
+        await room.come_back(1)
+        assert room.loaded() == {}
+        await room.do(1, "ask")
+        await trio.sleep(SETTLE_SECONDS)
+        assert A in room.loaded(), "a new instance has no keep-alive"
+
+    play(scenario, ON_SECOND, (0.0, ahead_seconds))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_seconds", [HOUR, -HOUR])
+@pytest.mark.parametrize("command", ["keep", "load"])
+def test_a_later_wish_overrides_a_missed_keep_alive(command: str, ahead_seconds: float) -> None:
+    async def scenario(room: Room) -> None:
+        await room.do(1, "load")
+        await room.leave(1, "apart")
+        await room.do(0, "keep briefly")
+        await room.do(1, command)
+        await room.come_back(1)
+        assert A in room.loaded()
+
+    play(scenario, ON_SECOND, (0.0, ahead_seconds))
 
 
 @pytest.mark.ci
