@@ -89,10 +89,8 @@ class LoadDecisions:
 
     def keep_alive_after(self, at_ms: int, model_id: ModelId) -> float | None:
         """The keep-alive in seconds that a client has set after `at_ms` on this node's clock, and after the last load."""
-        seconds, at_ms = (
-            self._parameter(KEEP_ALIVE, model_id, "seconds"),
-            max(at_ms, self._loaded_at_ms.get(model_id, 0)),
-        )
+        seconds = self._parameter(KEEP_ALIVE, model_id, "seconds")
+        at_ms = max(at_ms, self._loaded_at_ms.get(model_id, 0))
         if not isinstance(seconds, int | float) or self.stamp(LOAD, model_id) > self.stamp(KEEP_ALIVE, model_id):
             return None
         return seconds if self.is_after(at_ms, KEEP_ALIVE, model_id) else None
