@@ -21,6 +21,7 @@ from meshinfer.serving.model_files.registry import ReplicatedRegistry
 from meshinfer.serving.pausing import RESPONSES_SECONDS, Pausing
 from meshinfer.serving.placement.chosen_returns import ChosenReturns
 from meshinfer.serving.placement.demand import Demand
+from meshinfer.serving.placement.moves import VoluntaryMoves
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.slow_placements import SlowPlacements
@@ -163,11 +164,13 @@ class Serving(NamedTuple):
             nursery.start_soon(self.planner_client.decisions.run, delete, name="missed unloads")
             nursery.start_soon(self.planner.last_placements.run, name="last placements")
             nursery.start_soon(self.planner.drafts.run, name="draft models")
-            nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
-            nursery.start_soon(self.planner_client.disk_failovers.run, name="returns from the disk")
+            searches = (
+                self.planner_client.disk_failovers,
+                self.chosen_returns,
+                SlowPlacements(self.this_node, self.planner),
+            )
+            nursery.start_soon(VoluntaryMoves(self.this_node, self.planner, *searches).run, name="voluntary moves")
             nursery.start_soon(self.planner_client.interruptions.run, name="interruptions")
-            if self.chosen_returns is not None:
-                nursery.start_soon(self.chosen_returns.run, name="chosen placements")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")
             if self.cache is not None:

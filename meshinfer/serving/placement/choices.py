@@ -8,7 +8,9 @@ the planner choose a new placement.
 from __future__ import annotations
 
 import logging
+import math
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,6 +31,8 @@ log = logging.getLogger(__name__)
 
 FILE_NAME = "chosen-placements"
 CALL_SECONDS = 5.0
+_FAILED_SECONDS = 2.0
+"""Delay before sending the choices again to a node that did not reply."""
 REFUSED_SECONDS = 60.0
 """Delay before sending the choices again to a node that refused them. The node may only have been overloaded."""
 
@@ -45,7 +49,9 @@ class ChosenPlacements:
             self.latest = {each.model_id: each for each in stored}
         self._acknowledged: dict[tuple[NodeId, int], dict[ModelId, ChosenPlacement]] = {}
         """The choices that each connected node has acknowledged, by node id and incarnation."""
-        self._refused_at: dict[NodeId, float] = {}
+        self._refusing: set[NodeId] = set()
+        self._retry_at: dict[NodeId, float] = {}
+        self.on_change: Callable[[], None] = lambda: None
         self._writing = trio.Lock()
         this_node.transport.serve(CHOICE, self._on_choice)
 
@@ -55,7 +61,7 @@ class ChosenPlacements:
 
         If so, restoring a recorded placement could undo a newer choice that a user made on that node.
         """
-        return bool(self._refused_at)
+        return bool(self._refusing)
 
     async def placed(self, request: Place, placement: Placement) -> None:
         """Record or clear the model's chosen placement after a user's `request` has led to `placement`."""
@@ -78,18 +84,27 @@ class ChosenPlacements:
         if model_id in self.latest:
             await self._record(ChosenPlacement(model_id, 0))
 
+    def exchange_at(self, *, after_refusal: bool) -> float:
+        """When `exchange` has work next, or infinity. Nodes that have refused count only with `after_refusal`."""
+        peers = (each for each in self._behind() if after_refusal or each not in self._refusing)
+        return min((self._retry_at.get(each, -math.inf) for each in peers), default=math.inf)
+
     async def exchange(self) -> None:
         """Send each connected node its unacknowledged choices, and adopt any newer ones that it returns."""
+        async with trio.open_nursery() as nursery:
+            for peer, known in self._behind().items():
+                if trio.current_time() >= self._retry_at.get(peer, -math.inf):
+                    nursery.start_soon(self._offer, peer, known)
+
+    def _behind(self) -> dict[NodeId, dict[ModelId, ChosenPlacement]]:
+        """Forget disconnected nodes. Returns the nodes that lack a choice, each with those that it has."""
         live = self._node.mesh.topology().by_id
-        peers = sorted(live.keys() & self._node.transport.peers())
+        peers = sorted(live.keys() & self._node.transport.peers()) if self.latest else []
         keys = [(each, live[each].incarnation) for each in peers]
         self._acknowledged = {key: self._acknowledged.get(key, {}) for key in keys}
-        self._refused_at = {peer: at for peer, at in self._refused_at.items() if peer in peers}
-        async with trio.open_nursery() as nursery:
-            for (peer, _), known in self._acknowledged.items():
-                is_due = peer not in self._refused_at or trio.current_time() >= self._refused_at[peer] + REFUSED_SECONDS
-                if is_due and known != self.latest:
-                    nursery.start_soon(self._offer, peer, known)
+        self._refusing.intersection_update(peers)
+        self._retry_at = {peer: at for peer, at in self._retry_at.items() if peer in peers}
+        return {peer: known for (peer, _), known in self._acknowledged.items() if known != self.latest}
 
     async def _offer(self, peer: NodeId, known: dict[ModelId, ChosenPlacement]) -> None:
         try:
@@ -98,10 +113,12 @@ class ChosenPlacements:
                     decode(ChosenPlacement, await self._node.mesh.call(peer, CHOICE, encode(choice), CALL_SECONDS))
                 )
                 known[choice.model_id] = choice
-                self._refused_at.pop(peer, None)
+                self._refusing.discard(peer)
         except Refused:
-            self._refused_at[peer] = trio.current_time()
+            self._refusing.add(peer)
+            self._retry_at[peer] = trio.current_time() + REFUSED_SECONDS
         except MeshinferError as error:
+            self._retry_at[peer] = trio.current_time() + _FAILED_SECONDS
             log.debug("%s gets the chosen placements later: %s", self._node.called(peer), error)
 
     async def _on_choice(self, peer: NodeId, payload: bytes) -> bytes:
@@ -121,6 +138,7 @@ class ChosenPlacements:
         if known and (known.at_ms, encode(known)) >= (choice.at_ms, encode(choice)):
             return
         self.latest[choice.model_id] = choice
+        self.on_change()
         async with self._writing:
             content = msgspec.msgpack.encode(list(self.latest.values()))
             try:

@@ -1,25 +1,20 @@
-"""Moves a model back to the placement that a user chose (`choices`), and reports its status until then.
+"""Plans a model's move back to the placement that a user chose (`choices`), and reports its status until then.
 
     as chosen ──▶ a node is lost, leaves or pauses ──▶ repaired ──▶ the node is back and stable ──▶ as chosen
 
-The move is a hand-over, so running responses continue. The node of the first stage starts it: unlike the elected
-planner, it cannot be the node that was away. No model is evicted for it, and the KV pool stays as large as
-conversations have needed.
+`move_gate` times the move. No model is evicted for it, and the KV pool stays as large as conversations have needed.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.failover.failovers import conversation_tokens
 from meshinfer.planning.failover.repair import uses_any
@@ -30,11 +25,10 @@ from meshinfer.planning.search.settling import Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.choices import ChosenPlacements
-from meshinfer.serving.placement.disk_failover import LOOK_SECONDS, Switches
 from meshinfer.serving.placement.interruptions import described
+from meshinfer.serving.placement.move_gate import MoveBackoff, MoveProposal, MoveWishes, steady_at
 from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.placement.slow_placements import end_old_epoch
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement
@@ -65,79 +59,56 @@ def _layers_on(node: NodeId, placement: Placement) -> int:
 
 
 class ChosenReturns:
-    """Tracks the models that are not on their user's chosen placement; `run` moves them back."""
+    """Tracks the models that are not on their user's chosen placement, and plans their return."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._node, self._planner = this_node, planner
         self.choices = ChosenPlacements(this_node, planner.node_waits)
         self._candidates = NextPlacements(this_node)
-        self._switches = defaultdict[ModelId, Switches](Switches)
-        self._seen_at: dict[tuple[ModelId, int], float] = {}
-        """When each (model, epoch) that differs from the user's chosen placement was first seen."""
+        self.backoffs: Mapping[InstanceId, MoveBackoff] = {}
+        """Set by `VoluntaryMoves`."""
+        self._seen: dict[ModelId, tuple[int, float]] = {}
+        """For each model, the latest epoch that differed from the chosen placement, and when it was first seen."""
 
     def reports(self) -> list[Interruption]:
-        """Return a status report for each model that is not running on the placement that its user chose."""
-        return [self._report(instance, chosen) for instance, _, chosen in self._displaced()]
+        """Return a status report for each model that runs in memory, but not on the placement that its user chose."""
+        return [
+            self._report(each, choice.placement)
+            for each in self._node.instances()
+            if each.state == "ready" and self._node.is_usable(each) and not each.placement.stands_in_for
+            if (choice := self._missed_choice(each)) and choice.placement
+        ]
 
-    async def run(self) -> None:
-        """Exchange choices and move models until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_returning)  # a separate task, because a move can take minutes
-            while True:
-                await sleep_to_tick(LOOK_SECONDS)
-                if self.choices.latest:
-                    await self.choices.exchange()
+    def wishes(self, instance: Instance) -> MoveWishes:
+        """Return the chosen placement to which a ready instance should return, if there is one."""
+        model_id = instance.placement.model_id
+        if instance.state != "ready" or not (choice := self._missed_choice(instance)):
+            return MoveWishes()
+        epoch, seen_at = self._seen.get(model_id, (None, 0.0))
+        if epoch != instance.epoch:
+            _, seen_at = self._seen[model_id] = instance.epoch, trio.current_time()
+        return MoveWishes(choice.placement, seen_at + NEWS_SECONDS)
 
-    async def _keep_returning(self) -> None:
-        while True:
-            await sleep_to_tick(LOOK_SECONDS)
-            displaced, now = list(self._displaced()), trio.current_time()
-            epochs = {chosen.model_id: instance.epoch for instance, _, chosen in displaced}
-            self._seen_at = {key: self._seen_at.get(key, now) for key in epochs.items()}
-            for model_id, choice in self.choices.latest.items():  # every node tracks the moves, for its status reports
-                if choice.placement is None:
-                    self._switches.pop(model_id, None)
-                elif any(each.state == "ready" for each in self._node.instances_of(model_id)):
-                    self._switches[model_id].observe(model_id in epochs, now)
-            for instance, choice, chosen in displaced:
-                if self._is_due(instance, chosen):
-                    switches = self._switches[chosen.model_id]
-                    switches.tried = frozenset(chosen.node_ids), now
-                    try:
-                        await self._return(instance, choice, chosen)
-                    except MeshinferError as error:
-                        switches.failed_loads += 1
-                        log.info("%s cannot return to the chosen placement yet: %s", chosen.model_id, error)
-                    break  # the remaining entries of `displaced` may be stale after a move
-
-    def _displaced(self) -> Iterator[tuple[Instance, ChosenPlacement, Placement]]:
-        """Yield the ready instances that differ from their chosen placement, except those still in disk failover."""
-        node = self._node
-        for model_id, choice in () if self.choices.has_earlier_release else self.choices.latest.items():
-            if (chosen := choice.placement) is None or any(map(node.is_removed, chosen.node_ids)):
-                continue
-            present = [each for each in node.instances_of(model_id) if not self._planner.is_deleted(each)]
-            if not present or any(is_as_chosen(each.placement, choice) for each in present):
-                continue
-            first = min(present, key=keeping_order)
-            running, deleted_at_ms = first.placement, self._planner.node_waits.absences().deletions.get(model_id, 0)
-            is_current = running.model_digest == chosen.model_digest and choice.at_ms > deleted_at_ms
-            serves = first.state == "ready" and node.is_usable(first) and not running.stands_in_for
-            if is_current and serves and (choice.is_remembered or running.is_fixed):
-                yield first, choice, chosen
+    def _missed_choice(self, instance: Instance) -> ChosenPlacement | None:
+        """Return the user's choice if `instance` is its model's first instance, and none runs as chosen."""
+        node, running = self._node, instance.placement
+        choice = None if self.choices.has_earlier_release else self.choices.latest.get(running.model_id)
+        if choice is None or (chosen := choice.placement) is None or any(map(node.is_removed, chosen.node_ids)):
+            return None
+        present = [each for each in node.instances_of(running.model_id) if not self._planner.is_deleted(each)]
+        if not present or any(is_as_chosen(each.placement, choice) for each in present):
+            return None
+        deleted_at_ms = self._planner.node_waits.absences().deletions.get(running.model_id, 0)
+        is_current = running.model_digest == chosen.model_digest and choice.at_ms > deleted_at_ms
+        is_first = min(present, key=keeping_order).instance_id == instance.instance_id
+        return choice if is_first and is_current and (choice.is_remembered or running.is_fixed) else None
 
     def _seconds_left(self, instance: Instance, chosen: Placement) -> float | None:
         """Return the time until the chosen nodes have been back long enough for a move, or None while any is away."""
-        absences, now = self._planner.node_waits.absences(), trio.current_time()
+        absences, backoff = self._planner.node_waits.absences(), self.backoffs.get(instance.instance_id, MoveBackoff())
         if any(each in absences.absent or each not in absences.arrived_at for each in chosen.node_ids):
             return None
-        switches = self._switches[chosen.model_id]
-        since = [absences.arrived_at[each] for each in chosen.node_ids if each not in instance.placement.node_ids]
-        # After repeated moves, also wait from the time of the last one. Arrival times are not enough, because a node
-        # whose runner keeps failing never leaves the mesh.
-        if switches.count > 1:
-            since.append(switches.at)
-        return max([0.0, *(each + switches.stay_seconds - now for each in since)])
+        return max(0.0, steady_at(instance.placement, chosen, absences.arrived_at, backoff) - trio.current_time())
 
     def _report(self, instance: Instance, chosen: Placement) -> Interruption:
         absent, topology = self._planner.node_waits.absences().absent, self._node.mesh.topology()
@@ -150,38 +121,29 @@ class ChosenReturns:
         is_timed = seconds and self._node.node_id not in missed
         return Interruption(chosen.model_id, back, "restore", seconds if is_timed else None)
 
-    def _is_due(self, instance: Instance, chosen: Placement) -> bool:
-        node, now, switches = self._node, trio.current_time(), self._switches[chosen.model_id]
-        return (
-            instance.placement.seats[0].node_id == node.node_id
-            and not node.mesh.is_resuming()
-            # If a node is leaving, its hand-over moves the model.
-            and node.staying().issuperset(instance.placement.node_ids)
-            and node.mesh.out_of_reach().isdisjoint(chosen.node_ids)
-            and now >= self._seen_at[chosen.model_id, instance.epoch] + NEWS_SECONDS
-            and now >= switches.tried[1] + switches.retry_seconds
-            and self._seconds_left(instance, chosen) == 0
-        )
-
-    async def _return(self, instance: Instance, choice: ChosenPlacement, chosen: Placement) -> None:
-        node, running = self._node, instance.placement
+    async def proposal(self, instance: Instance, steady: frozenset[NodeId]) -> MoveProposal | None:
+        """Plan the move to the chosen placement. None if it needs other nodes than the `steady` ones, or does not fit."""
+        node, running, choice = self._node, instance.placement, self._missed_choice(instance)
+        if choice is None or (chosen := choice.placement) is None or not steady.issuperset(chosen.node_ids):
+            return None
+        if running.stands_in_for and is_as_chosen(running.stands_in_for, choice):
+            return None  # the return from disk leads there
         request = Place(chosen.model_id, Workload(), Constraints())
         card = await self._planner.card_for(request, replace(instance, placement=chosen))
         tokens = conversation_tokens(running, node.mesh.topology())
         topology = with_memory_of(node.mesh.topology(), instance.instance_id)
         if not topology.by_id.keys() >= {*chosen.node_ids, *running.node_ids}:
-            return
+            return None
         among = topology.without(topology.by_id.keys() - {*chosen.node_ids})
         plans = [
             replace(each, placement=replace(each.placement, is_fixed=True, needed_tokens=running.needed_tokens))
             for each in await self._plans(running, choice, card, among, tokens)
             if is_as_chosen(each.placement, choice) and not uses_any(each.placement, among.blocked)
         ]
-        if plans and self.choices.latest[chosen.model_id] is choice:
-            seconds = move_seconds(running, plans[0].placement, topology, card, tokens)
-            placed = await self._planner.move(instance, plans, seconds)
-            log.info("%s returns to the chosen placement", chosen.model_id)
-            await end_old_epoch(node, self._planner, instance, placed.epoch)
+        if not plans or self.choices.latest[chosen.model_id] is not choice:
+            return None
+        seconds = move_seconds(running, plans[0].placement, topology, card, tokens)
+        return MoveProposal(plans, seconds, "it returns to the chosen placement")
 
     async def _plans(
         self, running: Placement, choice: ChosenPlacement, card: ModelCard, among: Topology, tokens: int
@@ -200,6 +162,8 @@ class ChosenReturns:
             # Keep the current KV pool size. Growing the pool is what moved the stage boundaries, so a smaller pool
             # would grow and move them again.
             least_tokens = running.pool_tokens
+        if running.stands_in_for and {*running.stands_in_for.node_ids} <= {*running.node_ids}:
+            least_tokens = running.pool_tokens  # a smaller pool caused the switch to disk
         # Use direct channels, because a runner that has been in one MLX distributed group cannot join another.
         same = replace(chosen, channel=DIRECT, draft=draft, vision=images)
         if running.pool_tokens > same.pool_tokens:

@@ -3,24 +3,20 @@
     split ──▶ a node is lost ──▶ requests wait ──▶ from disk ──▶ the node is back and stable ──▶ split
                                  `switch_delay`                  `STAY_SECONDS`
 
-Only a request triggers the switch to disk, so an idle model keeps its layers for the node's return. The node that reads
-the experts starts the move back to memory, even if the model is idle. The elected planner cannot time that move: it may
-be the node that was away, and a node has no record of its own absences.
+Only a request triggers the switch to disk, so an idle model keeps its layers for the node's return. The move back to
+memory is planned here and timed by `move_gate`. It happens even if the model is idle.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
-from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.devices.engines import free_for
@@ -33,56 +29,18 @@ from meshinfer.planning.plan import Plan
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.search.settling import Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.absences import STAY_SECONDS, Absence, NodeAway
+from meshinfer.serving.absences import Absence, NodeAway
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.losses import placed_model
+from meshinfer.serving.placement.move_gate import MoveBackoff, MoveProposal
 from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.placement.slow_placements import end_old_epoch
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place
 
 log = logging.getLogger(__name__)
-
-LOOK_SECONDS = 2.0
-CALM_SECONDS = 3600.0
-"""The back-off for moving a model back resets to `STAY_SECONDS` after this long without a further failover."""
-RETRY_SECONDS = 20.0
-"""Interval between attempts to move a model back to the same nodes.
-
-A retry can succeed because other programs may have freed memory. The interval doubles with each failed load, because a
-load may read many GB.
-"""
-
-
-@dataclass(slots=True)
-class Switches:
-    """Counts how often an instance has recently been forced off its preferred placement, to back off its return."""
-
-    count: int = 0
-    at: float = -math.inf
-    is_away: bool = False
-    tried: tuple[frozenset[NodeId], float] = frozenset(), -math.inf
-    """The target nodes and the time of the latest attempt to move the instance back."""
-    failed_loads: int = 0
-
-    def observe(self, is_away: bool, now: float) -> None:
-        if now >= self.at + CALM_SECONDS:
-            self.count = 0
-        if is_away and not self.is_away:
-            self.count, self.at, self.failed_loads = self.count + 1, now, 0
-        self.is_away = is_away
-
-    @property
-    def stay_seconds(self) -> float:
-        """How long a node must have been back before it gets its layers."""
-        return STAY_SECONDS * 2 ** max(0, self.count - 1)
-
-    @property
-    def retry_seconds(self) -> float:
-        return min(RETRY_SECONDS * 2**self.failed_loads, CALM_SECONDS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +62,13 @@ class _Loss:
 
 
 class DiskFailovers:
-    """Decides when this node's requests fail over to disk. `run` moves models from this node's disk back to memory."""
+    """Decides when this node's requests fail over to disk. It also plans the moves back to memory."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._node, self._planner = this_node, planner
         self._candidates = NextPlacements(this_node)
-        self._switches: dict[InstanceId, Switches] = {}
+        self.backoffs: Mapping[InstanceId, MoveBackoff] = {}
+        """Set by `VoluntaryMoves`."""
         self._longest: dict[ModelId, tuple[object, int]] = {}
         """Caches `longest_tokens` for each model, as a pair of the search's inputs and its result."""
         self.why_not: dict[ModelId, str] = {}
@@ -251,48 +210,18 @@ class DiskFailovers:
 
     # --- the return -----------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Move instances that read experts from this node's disk back into memory when possible, until cancelled."""
-        while True:
-            await sleep_to_tick(LOOK_SECONDS)
-            for instance in self._node.instances():
-                if instance.state == "ready" and (steady := self._nodes_to_return_to(instance)):
-                    try:
-                        await self._return(instance, steady)
-                    except MeshinferError as error:
-                        log.info("%s stays on the disk: %s", instance.placement.model_id, error)
-
     def seconds_until_return(self, instance: Instance, nodes: Collection[NodeId]) -> float | None:
         """Return the time until `nodes` have been back long enough to get their layers again.
 
         The result is None if they already have, or if they include this node, which cannot time its own return.
         """
         arrived_at, now = self._planner.node_waits.absences().arrived_at, trio.current_time()
-        stay_seconds = self._switches.get(instance.instance_id, Switches()).stay_seconds
+        stay_seconds = self.backoffs.get(instance.instance_id, MoveBackoff()).stay_seconds
         seconds = max(arrived_at.get(each, now) for each in nodes) + stay_seconds - now
         return seconds if seconds > 0 and self._node.node_id not in nodes else None
 
-    def _nodes_to_return_to(self, instance: Instance) -> frozenset[NodeId]:
-        """Return the stable nodes to which this node should move the instance; empty if no attempt is due."""
-        node, placement, now = self._node, instance.placement, trio.current_time()
-        reader = next((seat.node_id for seat in placement.seats if seat.offload.disk_expert_layers), None)
-        is_on_disk = placement.stands_in_for is not None
-        if not is_on_disk and instance.instance_id not in self._switches:
-            return frozenset()
-        switches = self._switches.setdefault(instance.instance_id, Switches())
-        switches.observe(is_on_disk, now)  # every node tracks the switches, for its status reports
-        if not is_on_disk or reader != node.node_id or node.mesh.is_resuming() or not node.is_usable(instance):
-            return frozenset()
-        absences = self._planner.node_waits.absences()
-        stayed = {each for each, at in absences.arrived_at.items() if now >= at + switches.stay_seconds}
-        steady = frozenset(stayed.union(placement.node_ids) - absences.absent.keys() - node.mesh.out_of_reach())
-        nodes, tried_at = switches.tried
-        if steady == nodes and now < tried_at + switches.retry_seconds:
-            return frozenset()
-        switches.tried = steady, now
-        return steady
-
-    async def _return(self, instance: Instance, steady: frozenset[NodeId]) -> None:
+    async def proposal(self, instance: Instance, steady: frozenset[NodeId]) -> MoveProposal | None:
+        """Plan the move of an instance from disk into the memory of the `steady` nodes. None if it does not fit."""
         node, placement = self._node, instance.placement
         assert placement.stands_in_for is not None
         home = placement.stands_in_for
@@ -302,16 +231,10 @@ class DiskFailovers:
         everyone = with_memory_of(node.mesh.topology(), instance.instance_id)
         among = everyone.without(everyone.by_id.keys() - steady)
         tokens = max((report.cached_tokens for report in instance.reports if report and report.sessions), default=0)
-        if plans := await self._in_memory(placement, home, card, among, tokens):
-            seconds = move_seconds(placement, plans[0].placement, everyone, card, tokens)
-            try:
-                placed = await self._planner.move(instance, plans, seconds)
-            except MeshinferError:
-                self._switches[instance.instance_id].failed_loads += 1
-                raise
-            where = ", ".join(map(node.called, placed.placement.node_ids))
-            log.info("%s returns from the disk to the memory of %s", home.model_id, where)
-            await end_old_epoch(node, self._planner, instance, placed.epoch)
+        if not (plans := await self._in_memory(placement, home, card, among, tokens)):
+            return None
+        seconds = move_seconds(placement, plans[0].placement, everyone, card, tokens)
+        return MoveProposal(plans, seconds, "it returns from the disk to memory")
 
     async def _in_memory(
         self, placement: Placement, home: Placement, card: ModelCard, among: Topology, tokens: int

@@ -81,7 +81,7 @@ class LoadingAhead:
         return all(report is not None and report.state in WARM_STATES for report in reports)
 
     async def _failure(self, old: Instance, placement: Placement, seats: Sequence[int]) -> Tried | None:
-        """Wait until one of `seats` fails to load, and return the cause.
+        """Wait until one of `seats` fails to load, or a node of `placement` pauses or leaves, and return the cause.
 
         Returns None if `old` breaks or disappears first.
         """
@@ -97,6 +97,9 @@ class LoadingAhead:
                     return Tried(f"{self._this_node.called(node)} is gone", AHEAD, frozenset((node,)))
                 if report is not None and report.state == "failed":
                     return Tried(f"{self._this_node.called(node)}: {report.error}", AHEAD)
+            for node in placement.node_ids:
+                if node in topology.by_id and topology.by_id[node].takes_nothing:
+                    return Tried(f"{self._this_node.called(node)} takes no layers now", AHEAD)
             same = self._this_node.instance(old.instance_id, old.epoch)
             if not same or same.state == "broken":
                 return None

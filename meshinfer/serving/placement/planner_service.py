@@ -334,7 +334,8 @@ class PlannerService:
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             await trio.lowlevel.checkpoint()
             is_same = self._this_node.instance(instance.instance_id, instance.epoch) and not self.is_deleted(instance)
-            return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
+            able = self._this_node.staying() - silent
+            return [each for each in plans if is_same and able.issuperset(each.placement.node_ids)], ()
 
         epoch, seconds = instance.epoch + 1, LOAD_AHEAD_SECONDS + 2 * transfer_seconds
         request = Place(instance.placement.model_id, Workload(), Constraints())

@@ -1,4 +1,4 @@
-"""Moves an instance if another placement would be much faster.
+"""Proposes to move an instance if another placement would be much faster.
 
 Nodes update the speeds on their cards with their runners' measurements (`serving.machine.throttling`). While an
 instance has sessions, its elected planner predicts its speed from these cards and from recent request sizes. The
@@ -15,22 +15,20 @@ A placement that uses a new node or a much faster link (`improvements`) needs on
 merely shifts a stage boundary. Such a move can also happen while the instance is idle. Idle time then counts as lost
 time, so an expensive move needs a long idle period.
 
-A move creates a new epoch, as a hand-over does, so running responses continue. A user's chosen placement is never
-moved.
+A user's chosen placement is never moved. `move_gate` has the guards and the back-off.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import fsum
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import next_tick
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
 from meshinfer.planning.devices.engine_choice import is_measured
@@ -45,7 +43,8 @@ from meshinfer.planning.search.settling import LEAST_GAIN, Settling, can_shift, 
 from meshinfer.planning.search.stage_hosts import REQUESTS_PER_MOVE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of
+from meshinfer.serving.placement.move_gate import LOOK_SECONDS, MOVE_SECONDS, MoveBackoff, MoveProposal
+from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.this_node import ThisNode
@@ -54,19 +53,11 @@ from meshinfer.topology.placement import Seat
 
 log = logging.getLogger(__name__)
 
-LOOK_SECONDS = 2.0
 LEAST_PIPELINE_GAIN = 1.2
 """Minimum speed-up for re-splitting a measured pipeline whose request sizes are known.
 
 It is lower than `LEAST_GAIN`, because a mean prompt length understates the pipeline overlap of long prompts.
 """
-MOVE_SECONDS = 10.0
-"""Fixed cost of a move, added to its transfer time. It covers starting runners and pausing responses.
-
-The cost doubles with each recent move of the instance.
-"""
-CALM_SECONDS = 3600.0
-"""Time without a move after which the fixed cost of moving an instance resets to `MOVE_SECONDS`."""
 PLAN_SECONDS = 20.0
 """Interval between searches for a faster placement while none has been found.
 
@@ -77,32 +68,10 @@ QUIET_SECONDS = 6.0
 """Minimum time without sessions before an instance is moved as idle. Cards report sessions up to 4 s late."""
 BUSY_PRICE = 2.0
 """A non-urgent move interrupts running responses only after they have lost this multiple of the move's cost."""
-
-
-@dataclass(slots=True)
-class Patience:
-    """Accumulates the time that an instance's sessions lose on a slow placement, and decides when to move. Pure."""
-
-    lost_seconds: float = 0.0
-    moves: int = 0
-    moved_at: float = 0.0
-
-    def lose(self, seconds: float, gain: float, fetch_seconds: float, now: float, *, can_wait: bool = False) -> bool:
-        """Record `seconds` of work that another placement would do `gain` times as fast. Returns whether to move now."""
-        self.lost_seconds += seconds * (1 - 1 / gain)
-        if self.lost_seconds < self.price_seconds(fetch_seconds, now) * (BUSY_PRICE if can_wait else 1):
-            return False
-        self.moved(now)
-        return True
-
-    def price_seconds(self, fetch_seconds: float, now: float) -> float:
-        return MOVE_SECONDS * 2 ** self._recent_moves(now) + fetch_seconds
-
-    def moved(self, now: float) -> None:
-        self.lost_seconds, self.moves, self.moved_at = 0.0, self._recent_moves(now) + 1, now
-
-    def _recent_moves(self, now: float) -> int:
-        return self.moves if now < self.moved_at + CALM_SECONDS else 0
+_ACTIVE_SECONDS = 300.0
+"""For this long after its last session, an instance is still checked for sessions every `LOOK_SECONDS`."""
+_IDLE_LOOK_SECONDS = 10.0
+"""Interval of later checks. Raising it delays the first measurement of a slow response, and saves few wake-ups."""
 
 
 @dataclass(slots=True)
@@ -112,9 +81,13 @@ class _Watched:
     seats: tuple[Seat, ...]
     placed_in: Topology
     """The topology when these seats were first seen. It is the baseline for detecting new nodes and faster links."""
-    quiet_since: float
+    active_at: float
+    """When the instance was last placed, had sessions, or is due for an idle move."""
+    look_at: float
+    lost_seconds: float = 0.0
+    """The time that sessions would have saved on the faster placement."""
+    quiet_since: float | None = None
     """Since when the instance has been idle while a new node or a faster link is available."""
-    patience: Patience
     facts: object = None
     """The inputs of the last plan. Unless they change, the next plan is due at `plan_at`."""
     plan_at: float = 0.0
@@ -134,9 +107,9 @@ def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
         # Prefill dominates, but seats report only decode steps, so use the prediction alone.
         return running.objective_seconds / other.objective_seconds
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
-    stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
-    all_reduces = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
-    hops = fsum(hop.seconds for hop in running.hops if not hop.assumed)
+    stages = math.fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
+    all_reduces = math.fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
+    hops = math.fsum(hop.seconds for hop in running.hops if not hop.assumed)
     return min(running.objective_seconds / other.objective_seconds, (stages + all_reduces + hops) / other.tpot_seconds)
 
 
@@ -152,21 +125,8 @@ class _Faster:
     """Whether the gain is small enough that the move can wait until the instance is idle."""
 
 
-async def end_old_epoch(this_node: ThisNode, planner: PlannerService, old: Instance, epoch: int) -> None:
-    """Once `epoch` is ready, free `old`. Its running responses would otherwise stay on the slow nodes until they end."""
-    watch = this_node.mesh.changes()
-    while True:
-        new = this_node.instance(old.instance_id)
-        if new is None or new.epoch < epoch or new.state == "broken":
-            return
-        if new.state == "ready":
-            await planner.release(old)
-            return
-        await watch.changed()
-
-
 class SlowPlacements:
-    """Moves slow instances to faster placements, if this node is their elected planner; `run` starts the service."""
+    """Finds faster placements for the instances whose elected planner is this node."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._this_node = this_node
@@ -175,18 +135,23 @@ class SlowPlacements:
         self._watched: dict[InstanceId, _Watched] = {}
         self._met: set[NodeId] = set()
 
-    async def run(self) -> None:
-        """Move slow instances, one at a time, until cancelled."""
-        while True:
-            await sleep_to_tick(LOOK_SECONDS)
-            instances = self._this_node.instances()
-            self._watched = {each.instance_id: self._watch(each) for each in instances}
-            self._met.update(self._this_node.mesh.topology().by_id)
-            for instance in filter(self._may_move, instances):
-                try:
-                    await self._evaluate(instance)
-                except MeshinferError as error:
-                    log.info("%s cannot be moved: %s", instance.placement.model_id, error)
+    def observe(self, instances: Sequence[Instance]) -> None:
+        """Follow the view. Every node does that, because any may be the next planner."""
+        self._watched = {each.instance_id: self._watch(each) for each in instances}
+        self._met.update(self._this_node.mesh.topology().by_id)
+
+    def look_soon(self) -> None:
+        """Check idle instances earlier, because the view has changed."""
+        for watched in self._watched.values():
+            watched.look_at = min(watched.look_at, next_tick(LOOK_SECONDS))
+
+    def look_at(self, instance: Instance) -> float:
+        """When `proposal` is due for an observed instance. Infinite if this node does not move it for speed."""
+        watched = self._watched[instance.instance_id]
+        if self._is_movable(instance):
+            return watched.look_at
+        watched.quiet_since = None
+        return math.inf
 
     def _watch(self, instance: Instance) -> _Watched:
         now, seats, watched = trio.current_time(), instance.placement.seats, self._watched.get(instance.instance_id)
@@ -196,64 +161,67 @@ class SlowPlacements:
                 # This node has just joined and may be the elected planner. Remove it from the baseline topology, so
                 # that it counts as a new node to which the instance could move.
                 mesh = mesh.without({own})
-            return _Watched(seats, mesh, now, watched.patience if watched else Patience())
-        if instance.sessions or instance.state != "ready":
-            watched.quiet_since = now
+            return _Watched(seats, mesh, now, next_tick(LOOK_SECONDS))
+        if instance.sessions:
+            watched.active_at, watched.quiet_since = now, None
         return watched
 
-    def _may_move(self, instance: Instance) -> bool:
-        if instance.state != "ready" or instance.placement.is_fixed:
-            return False
-        node, staying = self._this_node, self._this_node.staying()
-        return not instance.placement.embedder and (  # an embedder gets more instances instead of moving
-            (len(staying) > 1 or bool(node.own_card().devices))  # a lone node may change its engine or devices
-            and node.node_id in possible_planners(node, instance.placement.model_id)
-            # If a node is leaving, its hand-over moves the instance.
-            and staying.issuperset(instance.placement.node_ids)
-            and not instance.placement.stands_in_for  # `disk_failover` moves instances that run from disk
-            and node.is_usable(instance)
+    def _is_movable(self, instance: Instance) -> bool:
+        node, placement = self._this_node, instance.placement
+        return (
+            instance.state == "ready"
+            and not placement.is_fixed
+            and not placement.embedder  # an embedder gets more instances instead of moving
+            and (len(node.staying()) > 1 or bool(node.own_card().devices))  # a lone node may change engine or devices
+            and node.node_id in possible_planners(node, placement.model_id)
             and not self._planner.is_extra(instance)
-            and not node.mesh.is_resuming()
-            and next(loaded_ahead(instance.instance_id, node.mesh.topology()), None) is None
         )
 
-    async def _evaluate(self, instance: Instance) -> None:
+    async def proposal(self, instance: Instance, backoff: MoveBackoff) -> MoveProposal | None:
+        """Count the time that the instance's sessions have lost, and return a move once that pays for it."""
+        if (watched := self._watched.get(instance.instance_id)) is None:
+            return None
         now, topology, placement = trio.current_time(), self._this_node.mesh.topology(), instance.placement
-        watched = self._watched[instance.instance_id]
-        better, patience = Improvements.between(watched.placed_in, topology, placement), watched.patience
+        watched.look_at = next_tick(LOOK_SECONDS if now < watched.active_at + _ACTIVE_SECONDS else _IDLE_LOOK_SECONDS)
+        better = Improvements.between(watched.placed_in, topology, placement)
         is_present = topology.by_id.keys() >= {*placement.node_ids}
         if not instance.sessions and not (better and is_present and is_measured(topology, placement)):
-            watched.quiet_since = now
-            return
+            watched.quiet_since = None
+            return None
+        if not instance.sessions and watched.quiet_since is None:
+            watched.quiet_since = watched.active_at = now
+        quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
         speeds = [(card.speeds, card.devices, card.slowdown) for card in own] if instance.sessions else []
         measured = {card.node_id for card in topology.nodes if card.speeds}
         facts = measured, typical_sizes(topology, placement.model_id), speeds, better
         if facts == watched.facts and now < watched.plan_at:
-            return
+            return None
         # Replan an idle instance often at first, because a new link's speed estimates take a minute to settle. The
         # interval then grows with the idle time.
-        interval_seconds = PLAN_SECONDS if instance.sessions else max(QUIET_SECONDS, (now - watched.quiet_since) / 4)
+        interval_seconds = PLAN_SECONDS if instance.sessions else max(QUIET_SECONDS, (now - quiet_since) / 4)
         watched.facts, watched.plan_at = facts, now + interval_seconds
         if (faster := await self._faster(instance, better)) is None:
             if instance.sessions:
-                patience.lost_seconds = 0.0
-            return
+                watched.lost_seconds = 0.0
+            return None
+        price_seconds = backoff.price_seconds(faster.fetch_seconds, now)
         if instance.sessions:
             watched.plan_at = now
-            is_due = patience.lose(LOOK_SECONDS, faster.gain, faster.fetch_seconds, now, can_wait=faster.can_wait)
+            watched.lost_seconds += LOOK_SECONDS * (1 - 1 / faster.gain)
+            is_due = watched.lost_seconds >= price_seconds * (BUSY_PRICE if faster.can_wait else 1)
         else:
-            unpaid_seconds = patience.price_seconds(faster.fetch_seconds, now) - patience.lost_seconds
-            watched.plan_at = watched.quiet_since + max(QUIET_SECONDS, unpaid_seconds)
-            if is_due := now >= watched.plan_at:
-                patience.moved(now)
-                # Reset the baseline, so that a failed move is not retried while the model is idle.
-                watched.placed_in = topology
-        if is_due:
-            placed = await self._planner.move(instance, faster.plans, faster.fetch_seconds)
-            where = ", ".join(map(self._this_node.called, placed.placement.node_ids))
-            log.info("%s moves to %s: that is %.1f times as fast", placement.model_id, where, faster.gain)
-            await end_old_epoch(self._this_node, self._planner, instance, placed.epoch)
+            watched.plan_at = quiet_since + max(QUIET_SECONDS, price_seconds - watched.lost_seconds)
+            watched.active_at = max(now, watched.plan_at)  # a short response must interrupt the idle time
+            is_due = now >= watched.plan_at
+
+        def start() -> None:
+            watched.lost_seconds = 0.0
+            if not instance.sessions:
+                watched.placed_in = topology  # so that a failed move is not retried while the model is idle
+
+        reason = f"that is {faster.gain:.1f} times as fast"
+        return MoveProposal(faster.plans, faster.fetch_seconds, reason, start) if is_due else None
 
     async def _faster(self, instance: Instance, better: Improvements) -> _Faster | None:
         node, placement = self._this_node, instance.placement

@@ -18,7 +18,6 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.machine.speed_probe import ProbePorts, SpeedProbe
 from meshinfer.serving.machine.speed_process import ProbeQuestion
-from meshinfer.serving.placement.slow_placements import CALM_SECONDS, Patience
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
@@ -136,15 +135,6 @@ async def test_a_placement_that_a_person_chose_stays(chosen: str, autojump_clock
         await cluster.nodes[0].serving.planner_client.place(ask)
         cluster.fabric.slowdowns[slow] = 30
         assert (await answer(cluster, 120)).placement.node_ids == (slow,)
-
-
-def test_each_move_and_each_fetch_makes_the_next_move_later() -> None:
-    def seconds_until_move(patience: Patience, now: float, fetch_seconds: float = 0) -> int:
-        return next(second for second in range(1, 10_000) if patience.lose(1, 2, fetch_seconds, now + second))
-
-    patience = Patience()
-    assert [seconds_until_move(patience, now) for now in (0, 100, 200, 300 + CALM_SECONDS)] == [20, 40, 80, 20]
-    assert seconds_until_move(Patience(), 0, fetch_seconds=100) == 220
 
 
 async def test_memory_that_is_gone_refuses_new_layers_but_not_a_repair(autojump_clock) -> None:
