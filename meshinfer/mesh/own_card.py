@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Unpack
 
 import trio
 
@@ -22,6 +22,7 @@ from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.model_overflow import without_overflow
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card_changes import CardChanges
 from meshinfer.wire.codec import encode
 
 log = logging.getLogger(__name__)
@@ -62,7 +63,7 @@ class OwnCard:
     def card(self) -> NodeCard:
         return self._card
 
-    def update(self, **changes: Any) -> NodeCard:
+    def update(self, **changes: Unpack[CardChanges]) -> NodeCard:
         """Set the named fields of the card. Does nothing if they already have these values.
 
         Raises:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, Unpack
 
 import trio
 
@@ -38,6 +38,7 @@ from meshinfer.serving.seats.blocked_paths import BlockedPaths
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.system.hardware.power import Battery
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card_changes import CardChanges
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Transport
@@ -54,6 +55,10 @@ class Watch(Protocol):
     async def changed(self) -> None:
         """Returns once something has changed since the last return, or since the watch was made."""
         ...
+
+
+class _CardUpdate(Protocol):
+    def __call__(self, **changes: Unpack[CardChanges]) -> object: ...
 
 
 class OriginChannel(Protocol):
@@ -92,7 +97,7 @@ class ThisNode:
     settings: Settings
     transport: Transport
     mesh: Mesh
-    update_card: Callable[..., object]
+    update_card: _CardUpdate
     """Sets fields of this node's card. Raises NoRoom if the card would be too large to announce."""
     model_cards: ModelCards
     model_path: Callable[[ModelId, Callable[[int, int], None]], Awaitable[Path]]
@@ -166,7 +171,7 @@ class ThisNode:
         seat = placement.seats[seat_index]
         return await self.layers_path(placement.as_run, seat.start, seat.end, progress, can_load, seat.rank, seat.ranks)
 
-    def announce(self, **changes: Any) -> None:
+    def announce(self, **changes: Unpack[CardChanges]) -> None:
         """Update this node's card, but only log the error if it is too large: peers then keep the old card."""
         try:
             self.update_card(**changes)

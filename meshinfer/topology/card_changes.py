@@ -1,0 +1,103 @@
+"""The fields of a node's card that change while its agent runs, grouped by the module that writes them.
+
+All other fields are set once, in `agent_card`. `mesh.own_card` counts `incarnation` and `version`.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.topology.cache_rules import CacheRules
+from meshinfer.topology.card import (
+    BackupReport,
+    DiskUse,
+    HeldModel,
+    HeldPart,
+    ModelVersion,
+    ReplicaReport,
+    RequestSizes,
+    SeatReport,
+    TransferReport,
+)
+from meshinfer.topology.devices import Device, MemoryPool
+from meshinfer.topology.link import Coordinate
+from meshinfer.topology.placement import EngineName, Placement
+from meshinfer.topology.speed import KindSpeed
+
+
+class CardChanges(TypedDict, total=False):
+    """The keyword arguments of an update of this node's `NodeCard`, which describes each field."""
+
+    # agent
+    api_url: str
+    # agent_card
+    name: str
+    load: float
+    models: tuple[HeldModel, ...]
+    parts: tuple[HeldPart, ...]
+    rank_parts: tuple[HeldPart, ...]
+    versions: tuple[ModelVersion, ...]
+    transfers: tuple[TransferReport, ...]
+    extras: tuple[str, ...]
+    disk_free_bytes: int | None  # `mesh.own_card` adjusts it when `placements` change
+    # mesh.mesh
+    addresses: tuple[str, ...]
+    leaving: bool
+    routes: bool
+    changes_key: bool
+    # mesh.own_card
+    warning: str
+    warning_topic: str
+    # mesh.links.coordinates
+    coordinate: Coordinate | None
+    # serving.seats.service
+    seats: tuple[SeatReport, ...]
+    placements: tuple[Placement, ...]
+    memory_promised_bytes: int
+    blocked: tuple[NodeId, ...]
+    # serving.seats.backups
+    backups: tuple[BackupReport, ...] | None
+    on_battery: bool
+    # serving.seats.helping
+    helps: tuple[BackupReport, ...] | None
+    # serving.machine.hardware, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
+    accelerator: str
+    computes_float32: bool
+    keeps_weights: bool
+    compute_capability: float
+    memory_total_bytes: int
+    runner_overhead_bytes: int
+    gpu_interruptions: int
+    # serving.machine.usable_memory
+    memory_usable_bytes: int
+    # serving.machine.devices
+    engines: tuple[EngineName, ...]
+    devices: tuple[Device, ...]
+    pools: tuple[MemoryPool, ...]
+    device_faults: tuple[str, ...]
+    # serving.machine.node_probes, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
+    speeds: tuple[KindSpeed, ...]
+    # serving.machine.disk_probe
+    disk_bytes_per_second: float
+    disk_read_bytes_per_second: float
+    # serving.model_files.spare_layers
+    disk_use: DiskUse | None
+    # serving.model_files.registry
+    model_records: str | None
+    # serving.caches.control
+    stores_cache: bool
+    cache_rules: CacheRules
+    # serving.caches.sync
+    replicas: tuple[ReplicaReport, ...]
+    # serving.placement.demand
+    keep_alive_seconds: float
+    pinned: tuple[ModelId, ...]
+    takes_copies: bool
+    # serving.placement.eviction
+    awaited: tuple[ModelId, ...]
+    # serving.placement.request_routing
+    request_sizes: tuple[RequestSizes, ...]
+    # serving.pausing, and `ThisNode.start_draining` when the node leaves
+    draining: bool
+    paused: bool
