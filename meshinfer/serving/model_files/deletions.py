@@ -60,7 +60,7 @@ class ModelDeletions:
         assert serving.registry is not None
         self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
         self._store, self._transfers, self._announce = store, transfers, announce
-        self._drop_draft, self._idle_prefills = serving.planner.drop_draft, serving.sessions.idle_prefills
+        self._drop_draft, self._idle_prefills = serving.planner.drop_draft_and_slots, serving.sessions.idle_prefills
         self._home = self._node.settings.home
         self._applied: dict[ModelId, int] = {}
         with suppress(OSError, ValueError, msgspec.DecodeError):

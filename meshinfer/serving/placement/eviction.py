@@ -40,8 +40,9 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.fallback_steps import Ladder, ladders_for
-from meshinfer.serving.placement.leasing import NEWS_SECONDS, refusal_error
+from meshinfer.serving.placement.leasing import ANNOUNCE_SECONDS, NEWS_SECONDS, refusal_error
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.view_waits import wait_for_view
 from meshinfer.serving.reachability import while_within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import DIRECT, Placement
@@ -64,6 +65,7 @@ EVICTION_ROUNDS = 3
 After the last attempt, the request waits for those models to become idle.
 """
 POLL_SECONDS = 0.05
+"""Interval at which a first stage checks whether its instance has become idle. The view does not signal that."""
 EXTRA_IDLE_SECONDS = 1e9
 """The idle time that a replaceable extra instance reports, so that it is evicted first."""
 
@@ -190,7 +192,7 @@ class Eviction:
                 await self._evict(found[1], model_id)
                 with suppress(NoRoom):
                     return await self._place(found[0])
-                await trio.sleep(NEWS_SECONDS)  # wait for gossip, because the planner's view differs from this node's
+                await self._await_other_holders(model_id)
             # If the planner rejects a request that fits in this node's view, some node may be unresponsive. Try another
             # round, which can evict models on other nodes.
             may_evict_elsewhere = found and before and rounds_left
@@ -200,6 +202,15 @@ class Eviction:
             raise shortage or failure
         rivals = self._evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
+
+    async def _await_other_holders(self, model_id: ModelId) -> None:
+        """Wait for gossip after the planner refused a request that fits in this node's view.
+
+        The planner may know of an instance that this node does not. If the planner's view is the stale one, this node
+        sees no change and waits for the whole time.
+        """
+        known = self._holders(model_id)
+        await wait_for_view(self._this_node.mesh, lambda: not self._holders(model_id) <= known, NEWS_SECONDS)
 
     async def _frees_drafts_and_slots(self, ladder: Ladder) -> bool:
         """Free other instances' automatic draft models and extra slots if that avoids an eviction or a refusal.
@@ -216,10 +227,17 @@ class Eviction:
             if not drafting or await fits(smallest, evictable) or not await fits(smallest, evictable, drafting):
                 return False
         for instance in drafting:
+            seconds = NEWS_SECONDS
             with suppress(MeshinferError):  # the instance has changed meanwhile
-                await self._planner.drop_draft(instance)
-            await trio.sleep(NEWS_SECONDS)
+                await self._planner.drop_draft_and_slots(instance)
+                seconds = ANNOUNCE_SECONDS
+            await wait_for_view(self._this_node.mesh, partial(self._has_next_epoch, instance), seconds)
         return bool(drafting)
+
+    def _has_next_epoch(self, old: Instance) -> bool:
+        """Whether all nodes announce a later epoch than `old`, and so the memory that it has freed."""
+        new = self._this_node.instance(old.instance_id)
+        return new is None or (new.epoch > old.epoch and (new.state == "broken" or not new.has_uncommitted_seats))
 
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
         """Evict the extra instances whose memory the best placement needs."""
@@ -336,17 +354,20 @@ class Eviction:
             if answer is not None and not answer.is_idle:
                 raise MemoryInUse(for_model, victims, [victim])
         gone = {(each.instance_id, each.epoch) for each in victims}
-        with trio.move_on_after(EVICT_SECONDS):
-            await wait_until(
-                lambda: gone.isdisjoint((each.instance_id, each.epoch) for each in self._this_node.instances()),
-                POLL_SECONDS,
-            )
+        await wait_for_view(
+            self._this_node.mesh,
+            lambda: gone.isdisjoint((each.instance_id, each.epoch) for each in self._this_node.instances()),
+            EVICT_SECONDS,
+        )
 
-    async def require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
-        """Raises MemoryInUse if one of `instances` is busy."""
+    async def require_idle(self, instances: Sequence[Instance], for_model: ModelId, least_seconds: float = 0.0) -> None:
+        """Raises MemoryInUse if one of `instances` is busy, or becomes so before it has been idle for `least_seconds`."""
         times = await self._idle_times(instances)
         if busy := [each for each in instances if each.instance_id in times and not times[each.instance_id].is_idle]:
             raise MemoryInUse(for_model, instances, busy)
+        if (seconds := least_seconds - min((each.seconds for each in times.values()), default=least_seconds)) > 0:
+            await trio.sleep(seconds)
+            await self.require_idle(instances, for_model)
 
     def _others(self, model_id: ModelId) -> list[Instance]:
         """Instances that hold memory and cannot serve new requests for this model."""

@@ -20,14 +20,16 @@ from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.models.formats.extras import install_command
 from meshinfer.planning.plan import Plan, Refusal
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import Instance, instances
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import Candidates
 from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
+from meshinfer.serving.placement.view_waits import wait_for_view
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import LAST_EPOCH
+from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import RELEASE, Place, Placed, SeatRef
 
 log = logging.getLogger(__name__)
@@ -42,7 +44,7 @@ LOAD_AHEAD_SECONDS = 15.0
 """How long the old epoch continues while the seats of a leaving node are loaded elsewhere. If loading takes longer, it
 is completed in the new epoch, and running responses pause."""
 NEWS_SECONDS = 0.3
-"""Time to wait for other nodes' recent changes to arrive by gossip, which takes from milliseconds to 0.25 s."""
+"""Longest wait for other nodes' recent changes to arrive by gossip, which takes from milliseconds to 0.25 s."""
 ANNOUNCE_SECONDS = 5.0
 """How long a new placement may take to appear in the view. Gossip of a change takes milliseconds."""
 
@@ -138,6 +140,7 @@ class Leasing:
         failures: list[str] = []
         error: type[NoRoom] = NoRoom
         for _ in range(MAX_PLANNINGS):
+            planned_in = self._this_node.mesh.topology()
             plans, refusals = await candidates(silent)
             if not plans:
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
@@ -168,13 +171,31 @@ class Leasing:
                 if tried.silent or tried.is_stale:
                     break
             else:
-                await trio.sleep(NEWS_SECONDS)
+                await self._await_rival(instance_id, plans, planned_in)
         for why in failures:
             log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
         more = f" ({len(failures) - 1} other placements failed too)" if failures[1:] else ""
         summary = "the laptops do not accept their layers"
         what = f"the nodes do not accept their layers: {failures[0][:500]}{more}"
         raise error(what, do="try again in a moment", reason="busy", summary=summary)
+
+    async def _await_rival(self, instance_id: InstanceId, refused: Sequence[Plan], planned_in: Topology) -> None:
+        """Wait until the view shows the other instance that has taken the memory of the `refused` plans.
+
+        Its leases are not enough: this planner's own may have made it fail, and its memory is then free in a moment.
+        """
+        mesh, nodes = self._this_node.mesh, {node for each in refused for node in each.placement.node_ids}
+
+        def committed(topology: Topology) -> set[tuple[InstanceId, int]]:
+            return {
+                (each.instance_id, each.epoch)
+                for each in instances(topology)
+                if each.instance_id != instance_id and not each.has_uncommitted_seats
+                if nodes.intersection(each.placement.node_ids)
+            }
+
+        known = committed(planned_in)
+        await wait_for_view(mesh, lambda: not committed(mesh.topology()) <= known, NEWS_SECONDS)
 
     async def _try(
         self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool

@@ -56,6 +56,7 @@ from meshinfer.serving.placement.next_placements import (
 )
 from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.placement.seat_calls import SeatCalls
+from meshinfer.serving.placement.view_waits import wait_for_view
 from meshinfer.serving.placement.waiting import NodeWaits
 from meshinfer.serving.seats.service import LEAVING, SeatService
 from meshinfer.serving.this_node import ThisNode
@@ -349,7 +350,7 @@ class PlannerService:
             request=request,
         )
 
-    async def drop_draft(self, instance: Instance) -> None:
+    async def drop_draft_and_slots(self, instance: Instance) -> None:
         """Free an instance's automatic draft model and extra slots by placing a new epoch that reuses the same runners.
 
         It raises the same errors as `repair`.
@@ -425,14 +426,19 @@ class PlannerService:
         """Delay a repair until returning nodes have reported their links and all reports of blocked paths are in.
 
         A single report of a blocked path does not show which of its two nodes to replace. If two seats fail to connect
-        to the same node, both report it within 0.1 s.
+        to the same node, both report it within 0.1 s, and the second report ends the wait.
         """
         blocked = self._this_node.mesh.topology().blocked
         broken = [each for each in self._not_deleted(model_id) if each.state == "broken"]
         for instance in broken:
             await self.node_waits.settle(instance)
-        if any(uses_any(each.placement, blocked) for each in broken):
-            await trio.sleep(NEWS_SECONDS)
+        mesh, cut_off = self._this_node.mesh, [each.placement for each in broken if uses_any(each.placement, blocked)]
+
+        def has_culprit(placement: Placement) -> bool:
+            targets = [hop[1] for hop in mesh.topology().blocked if uses_any(placement, {hop})]
+            return len(set(targets)) < len(targets)
+
+        await wait_for_view(mesh, lambda: all(map(has_culprit, cut_off)), NEWS_SECONDS)
 
     async def _replace(self, request: Place, running: Sequence[Instance]) -> Placed:
         """Move the first `running` instance to a placement that satisfies `request`, and delete the other instances.

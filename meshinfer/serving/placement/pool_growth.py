@@ -44,7 +44,6 @@ from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, Absence
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
-from meshinfer.serving.placement.leasing import NEWS_SECONDS
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
@@ -52,6 +51,9 @@ from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place, Placed
 from meshinfer.wire.requests import NotReady
+
+_OPEN_SECONDS = 0.3
+"""How long a request for which a pool has just grown may take to open its session. Until then, the pool stays."""
 
 
 class PoolGrowth:
@@ -242,8 +244,7 @@ class PoolGrowth:
 
     async def _shrink(self, instance: Instance, asks: Sequence[Place]) -> Placed:
         """Shrink the KV pool to fit the vision encoder. The instance must be idle, or a session would grow it back."""
-        await trio.sleep(NEWS_SECONDS)  # let a request for which the pool has just grown open its session
-        await self._eviction.require_idle([instance], instance.placement.model_id)
+        await self._eviction.require_idle([instance], instance.placement.model_id, _OPEN_SECONDS)
         return await self._eviction.place_first(asks, True)
 
     async def _first_of(self, *ways: Sequence[Place]) -> Placed:

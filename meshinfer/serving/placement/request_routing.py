@@ -11,16 +11,15 @@ KV cache from disk.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.base.polling import wait_until
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.costs.cost import TOKEN_BYTES, hop_seconds
@@ -45,7 +44,6 @@ GROW_SECONDS = 5.0
 """How long a request waits for an extra instance's KV pool to grow."""
 STALE_SECONDS = 5.0
 """How long a node's card may still count a session that has ended."""
-_POLL_SECONDS = 0.05
 _SIGN_SECONDS = 1.0
 _EXPIRY_POLL_SECONDS = 120.0
 
@@ -68,6 +66,19 @@ class RoutedRequest:
     emitted: int = 0
     cached_tokens: int | None = None
     """Prompt tokens that hit the prefix cache. None until the request's first token."""
+    _change: trio.Event | None = field(default=None, init=False, repr=False)
+
+    def notify(self) -> None:
+        """Wake the requests that wait for this one's prefix. Call it when `position` or `node_ids` change."""
+        if self._change is not None:
+            self._change.set()
+            self._change = None
+
+    async def changed(self) -> None:
+        """Wait for the next `notify`."""
+        if self._change is None:
+            self._change = trio.Event()
+        await self._change.wait()
 
     def work_from(self, position: int) -> RemainingWork:
         prompt = len(self.request.prompt_ids)
@@ -116,6 +127,7 @@ class RequestRouting:
             yield routed
         finally:
             self._requests.remove(routed)
+            routed.notify()
             self._ended.append((trio.current_time(), request.model_id, routed.node_ids))
             # Keep benchmark requests out of the statistics.
             if request.shares_caches and request.guesses and routed.cached_tokens is not None:
@@ -173,7 +185,7 @@ class RequestRouting:
             done = self._extras.start(first, best.target, best.load_seconds)
             gain_seconds = max(best.load_seconds, ready.times.end_seconds - best.times.end_seconds)
             with trio.move_on_after(best.load_seconds + gain_seconds):
-                await _wait(done.is_set, lambda: waiting(Waiting("queued", 0.0)))
+                await _wait(done.is_set, done.wait, lambda: waiting(Waiting("queued", 0.0)))
         elif isinstance(ideal.target, Plan):
             self._lost_seconds[model_id] += ready.times.end_seconds - ideal.times.end_seconds
             if self._lost_seconds[model_id] > ideal.load_seconds:
@@ -190,6 +202,7 @@ class RequestRouting:
     def assign(self, routed: RoutedRequest, target: Instance | Plan) -> None:
         """Assign the request to `target`, so that later routing decisions count it as load there."""
         routed.node_ids, routed.position = target.placement.node_ids, self._cached(routed, target)
+        routed.notify()
         routed.common_tokens = max(self._leaders(routed, target.placement).values(), default=0)
 
     async def await_common_prefix(
@@ -208,7 +221,11 @@ class RequestRouting:
             return leader.position >= end or leader not in self._requests or leader.node_ids != routed.node_ids
 
         routed.is_following = True
-        await _wait(is_over, lambda: waiting(Waiting("prefill", leader.position / len(routed.request.prompt_ids))))
+        await _wait(
+            is_over,
+            leader.changed,
+            lambda: waiting(Waiting("prefill", leader.position / len(routed.request.prompt_ids))),
+        )
         routed.is_following = False
 
     async def is_faster_elsewhere(self, routed: RoutedRequest, here: Instance, tokens: int) -> bool:
@@ -399,8 +416,11 @@ def _common_tokens(a: Sequence[int], b: Sequence[int]) -> int:
     return max(takewhile(lambda end: a[end - BLOCK_TOKENS : end] == b[end - BLOCK_TOKENS : end], ends), default=0)
 
 
-async def _wait(is_over: Callable[[], bool], keep_alive: Callable[[], None]) -> None:
+async def _wait(
+    is_over: Callable[[], bool], changed: Callable[[], Awaitable[None]], keep_alive: Callable[[], None]
+) -> None:
     while not is_over():
         keep_alive()
         with trio.move_on_after(_SIGN_SECONDS):
-            await wait_until(is_over, _POLL_SECONDS)
+            while not is_over():
+                await changed()

@@ -29,7 +29,6 @@ import trio
 from meshinfer.base.errors import MeshinferError, NoRoom, OutOfMemory, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.base.polling import wait_until
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, longest_context
 from meshinfer.planning.failover.failovers import failover_without, repair_from_disk
 from meshinfer.planning.failover.repair import broken_hops
@@ -39,6 +38,7 @@ from meshinfer.planning.plan import Failover
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.losses import placed_model
+from meshinfer.serving.placement.view_waits import wait_for_view
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import NodeCard
@@ -56,7 +56,8 @@ The wait must end before a streaming response sends its HTTP status, which happe
 """
 SETTLE_SECONDS = 3.0
 """Time allowed after a node's return for its links to be announced and for other lost nodes to return too."""
-POLL_SECONDS = 0.05
+_RECHECK_SECONDS = 0.25
+"""Interval at which `settle` checks the time and silent nodes, which the view does not signal."""
 DIAL_PAUSE_SECONDS = 0.25
 """Pause between two dials of an awaited node. The usual back-off would leave up to 4 s between them."""
 MOST_AWAITED = 4
@@ -278,8 +279,7 @@ class NodeWaits:
             may_follow = any(since < absences.returned_at > each.since for each in absences.of(broken))
             return not may_follow and all(absences.arrived_at[node] <= since for node in unlinked)
 
-        with trio.move_on_after(SETTLE_SECONDS):
-            await wait_until(is_settled, POLL_SECONDS)
+        await wait_for_view(self._this_node.mesh, is_settled, SETTLE_SECONDS, _RECHECK_SECONDS)
 
     @asynccontextmanager
     async def explaining(

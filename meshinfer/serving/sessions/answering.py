@@ -287,6 +287,7 @@ class Answering:
 
     def _prefilled(self, position: int) -> None:
         self._routed.position = position
+        self._routed.notify()
         self._waiting(Waiting("prefill", position / len(self.request.prompt_ids)))
 
     # --- 3. stream --------------------------------------------------------------------------------
@@ -399,6 +400,7 @@ class Answering:
                 self.events.send_nowait(Waiting("queued", 0.0))
             case Prefilled(_, tokens, total):
                 self._routed.position = tokens or self._routed.position
+                self._routed.notify()
                 self.events.send_nowait(Waiting("prefill", tokens / total if total else 1.0))
             case SessionFailed(_, code, what):
                 # Treat "refused" as a lost peer, so that the request retries. Either the runner has moved to another
@@ -428,6 +430,7 @@ class Answering:
         instance = self.attempts.log.instance
         cached = self._prefill.own_hit(token.cached_tokens) if self._prefill else token.cached_tokens
         self._routed.position, self._routed.emitted = len(self.request.prompt_ids) + token.index, token.index + 1
+        self._routed.notify()
         if instance and token.index == 0:
             self._routed.cached_tokens = cached
             self._remember_prefix(instance)
@@ -482,6 +485,7 @@ class Answering:
     ) -> Pause | None:
         """Record a failed attempt and return the pause before the next, if any. Raise the error if it is final."""
         self._routed.node_ids = ()  # other requests must stop waiting for this one's prefix
+        self._routed.notify()
         self._interruption = None
         if isinstance(error, NodeAway):
             error = await self.planner.naming_length(error, self.request.model_id, self.attempts.least_tokens)

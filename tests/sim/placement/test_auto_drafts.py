@@ -161,6 +161,19 @@ def test_it_goes_before_a_model_is_evicted() -> None:
     simulate(mesh(10_200, SMALL, other), scenario, 1)
 
 
+def test_a_load_waits_for_the_freed_draft_and_not_for_a_fixed_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshinfer.serving.placement.eviction.NEWS_SECONDS", 1000.0)
+    monkeypatch.setattr("meshinfer.serving.placement.eviction.ANNOUNCE_SECONDS", 1000.0, raising=False)
+    other = named("other", 2000)
+
+    async def scenario(cluster: Cluster) -> None:
+        assert (await served(cluster)).auto_draft
+        with trio.fail_after(100):
+            await served(cluster, model_id=other.model_id)
+
+    simulate(mesh(10_200, SMALL, other), scenario, 1)
+
+
 def test_a_load_does_not_wait_for_a_long_copy() -> None:
     async def scenario(cluster: Cluster) -> None:
         here, there = (node.serving.this_node for node in cluster.nodes)
