@@ -105,6 +105,7 @@ class Leasing:
         request: Place | None = None,
         drafts: bool = True,
         has_cut: bool = True,
+        is_voluntary: bool = False,
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
@@ -129,6 +130,7 @@ class Leasing:
             drafts: whether the automatic draft model and the extra slots are chosen here. Otherwise the candidates
                 are leased as they are.
             has_cut: whether the model has an earlier layer split, which adding a draft model must not change.
+            is_voluntary: whether loading ahead ends when a node of the candidate pauses or leaves.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
@@ -151,7 +153,9 @@ class Leasing:
             for candidate in plans:
                 tried = Tried("", epoch)
                 if still_serving:
-                    tried = await self._ahead.prepare(still_serving, epoch, candidate, begun_epoch, ahead_seconds)
+                    tried = await self._ahead.prepare(
+                        still_serving, epoch, candidate, begun_epoch, ahead_seconds, is_voluntary=is_voluntary
+                    )
                 if tried.succeeded:
                     tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair)
                 if tried.succeeded:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import trio
 
 from meshinfer.base.errors import Refused
+from meshinfer.base.ids import NodeId
 from meshinfer.planning.plan import Plan
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import AHEAD, Instance, report_of
@@ -27,11 +28,23 @@ class LoadingAhead:
     def __init__(self, this_node: ThisNode, calls: SeatCalls, waits: BlockWaits | None) -> None:
         self._this_node, self._calls, self._waits = this_node, calls, waits
 
-    async def prepare(self, old: Instance, epoch: int, candidate: Plan, begun_epoch: int, seconds: float) -> Tried:
+    async def prepare(
+        self,
+        old: Instance,
+        epoch: int,
+        candidate: Plan,
+        begun_epoch: int,
+        seconds: float,
+        *,
+        is_voluntary: bool = False,
+    ) -> Tried:
         """Load the new seats of `candidate`, and let them fetch the active KV caches, for at most `seconds`.
 
         A node that already has a seat in `old` fetches only KV blocks. It cannot load its new layers yet, because it
         has no memory for both seats.
+
+        A voluntary move fails as soon as one of its nodes pauses or leaves. A hand-over continues, because its own node
+        has little time left.
 
         Raises:
             Refused: `old` broke or was replaced meanwhile. The layers loaded so far are kept for its repair.
@@ -62,7 +75,7 @@ class LoadingAhead:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(renew)
                     nursery.start_soon(wait, waiting)
-                    failure = await self._failure(old, placement, seats)
+                    failure = await self._failure(old, placement, seats, placement.node_ids if is_voluntary else ())
                     nursery.cancel_scope.cancel()
                 if failure is None:
                     raise Refused(
@@ -80,8 +93,10 @@ class LoadingAhead:
         reports = (report_of(topology, old.instance_id, AHEAD, placement, index) for index in seats)
         return all(report is not None and report.state in WARM_STATES for report in reports)
 
-    async def _failure(self, old: Instance, placement: Placement, seats: Sequence[int]) -> Tried | None:
-        """Wait until one of `seats` fails to load, or a node of `placement` pauses or leaves, and return the cause.
+    async def _failure(
+        self, old: Instance, placement: Placement, seats: Sequence[int], needed: Sequence[NodeId]
+    ) -> Tried | None:
+        """Wait until one of `seats` fails to load, or a `needed` node pauses or leaves, and return the cause.
 
         Returns None if `old` breaks or disappears first.
         """
@@ -97,7 +112,7 @@ class LoadingAhead:
                     return Tried(f"{self._this_node.called(node)} is gone", AHEAD, frozenset((node,)))
                 if report is not None and report.state == "failed":
                     return Tried(f"{self._this_node.called(node)}: {report.error}", AHEAD)
-            for node in placement.node_ids:
+            for node in needed:
                 if node in topology.by_id and topology.by_id[node].takes_nothing:
                     return Tried(f"{self._this_node.called(node)} takes no layers now", AHEAD)
             same = self._this_node.instance(old.instance_id, old.epoch)

@@ -348,6 +348,7 @@ class PlannerService:
             still_serving=instance,
             ahead_seconds=seconds,
             request=request,
+            is_voluntary=True,
         )
 
     async def drop_draft_and_slots(self, instance: Instance) -> None:
