@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TypedDict
 
 import trio
 
@@ -28,7 +28,7 @@ from meshinfer.serving.model_files.pulls import Transfers
 from meshinfer.system.files import stamp_of
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
-from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, HeldPart, NodeCard, TransferReport
+from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, HeldPart, ModelVersion, NodeCard, TransferReport
 from meshinfer.topology.graph import Topology, quantise
 
 log = logging.getLogger("meshinfer.agent")
@@ -105,7 +105,14 @@ def _offered_ram_bytes(settings: Settings) -> int:
     return offered_bytes(available_bytes(), total_bytes(), limit, settings.memory_reserve, follows=True)
 
 
-def _scan_models(store: ModelStore, parts: PartStore) -> dict[str, Any]:
+class _StoredModels(TypedDict):
+    models: tuple[HeldModel, ...]
+    parts: tuple[HeldPart, ...]
+    rank_parts: tuple[HeldPart, ...]
+    versions: tuple[ModelVersion, ...]
+
+
+def _scan_models(store: ModelStore, parts: PartStore) -> _StoredModels:
     """Return the card fields that describe the stored models and parts. Blocks on disk I/O."""
     # List models before versions, so that a model stored concurrently is never announced without its version.
     held = store.held()

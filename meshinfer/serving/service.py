@@ -96,9 +96,10 @@ class Serving(NamedTuple):
 
     def _is_active(self) -> bool:
         """Whether this node has work that must not slow down: a request, a load, a transfer or a speed probe."""
-        process, seats = self.this_node.transfer_process, self.seats
-        transfers = bool(self.this_node.own_card().transfers or (process and process.is_running))
-        return self.is_working() or transfers or seats.loads_standby or seats.runners.probe_gate.is_measuring
+        process, seats, own = self.this_node.transfer_process, self.seats, self.this_node.own_card()
+        transfers = bool(own.transfers or (process and process.is_running))
+        loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # also ahead of a move
+        return self.is_working() or transfers or loads or seats.runners.probe_gate.is_measuring
 
     async def leave(self, reason: str, patience: trio.CancelScope | None = None) -> None:
         """Leave gracefully: refuse new work, hand seats over, wait for running responses, then free the remaining

@@ -39,7 +39,7 @@ from meshinfer.serving.seats.blocked_paths import BlockedPaths
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.system.hardware.power import Battery
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.card_changes import CardChanges
+from meshinfer.topology.card_changes import CardChanges, CardUpdate
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Transport
@@ -56,10 +56,6 @@ class Watch(Protocol):
     async def changed(self) -> None:
         """Returns once something has changed since the last return, or since the watch was made."""
         ...
-
-
-class _CardUpdate(Protocol):
-    def __call__(self, **changes: Unpack[CardChanges]) -> object: ...
 
 
 class OriginChannel(Protocol):
@@ -110,7 +106,7 @@ class ThisNode:
     settings: Settings
     transport: Transport
     mesh: Mesh
-    update_card: _CardUpdate
+    update_card: CardUpdate
     """Sets fields of this node's card. Raises NoRoom if the card would be too large to announce."""
     model_cards: ModelCards
     model_path: Callable[[ModelId, Callable[[int, int], None]], Awaitable[Path]]

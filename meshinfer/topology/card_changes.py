@@ -5,7 +5,7 @@ All other fields are set once, in `agent_card`. `mesh.own_card` counts `incarnat
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Protocol, TypedDict, Unpack
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.topology.cache_rules import CacheRules
@@ -101,3 +101,12 @@ class CardChanges(TypedDict, total=False):
     # serving.pausing, and `ThisNode.start_draining` when the node leaves
     draining: bool
     paused: bool
+    # serving.dormancy
+    is_idle: bool
+    is_dormant: bool
+
+
+class CardUpdate(Protocol):
+    """A function that sets fields of this node's card."""
+
+    def __call__(self, **changes: Unpack[CardChanges]) -> object: ...

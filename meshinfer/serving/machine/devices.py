@@ -39,6 +39,7 @@ from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.native.gpu_backends import VULKAN_VARIABLE
 from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card_changes import CardChanges, CardUpdate
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, Device, MemoryPool
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
@@ -135,7 +136,7 @@ class DevicePorts:
     """What `NodeDevices` needs from the agent and the machine."""
 
     card: Callable[[], NodeCard]
-    announce: Callable[..., object]
+    announce: CardUpdate
     """Updates and publishes fields of this node's card."""
     rules: Callable[[], DeviceRules]
     measure: Callable[[Device, str], Awaitable[None]]
@@ -363,7 +364,7 @@ class NodeDevices:
         measured = {replace(each, speeds=()): each for each in card.devices}
         devices = tuple(measured.get(each, each) for each in self._devices())
         warnings = [*([] if card.main_node_id else self._mlx_warnings), *self._warnings.values()]
-        fields = {
+        fields: CardChanges = {
             "engines": self._settings.offered_engines((LLAMA,) if devices else ()),
             "devices": devices,
             "pools": self._offered(),

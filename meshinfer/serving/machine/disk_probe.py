@@ -25,6 +25,7 @@ from meshinfer.serving.machine.speed_book import FAILED_AGAIN_SECONDS
 from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.system.files import read_state, write_atomically
+from meshinfer.topology.card_changes import CardUpdate
 from meshinfer.wire.speed_probe import SpeedReport
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ class DiskProbe:
 
     home: Path
     store_root: Path
-    announce: Callable[..., None]
+    announce: CardUpdate
     """Changes fields of the node's card."""
     probe_gate: ProbeGate
     ask: Callable[[ProbeQuestion], Awaitable[SpeedReport]] = ask_process

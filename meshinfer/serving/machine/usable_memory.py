@@ -28,6 +28,7 @@ from meshinfer.system.hardware.cpu import descendants
 from meshinfer.system.hardware.memory import available_bytes, footprint_bytes, wired_limit_bytes
 from meshinfer.system.host import has_unified_memory, system_name
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card_changes import CardUpdate
 from meshinfer.wire.runner_control import Heartbeat
 
 log = logging.getLogger(__name__)
@@ -170,7 +171,7 @@ class UsableMemory:
         self,
         settings: Settings,
         card: Callable[[], NodeCard],
-        announce: Callable[..., object],
+        announce: CardUpdate,
         heartbeats: Callable[[], Iterable[Heartbeat]],
         device_bytes: int | None = None,
         *,

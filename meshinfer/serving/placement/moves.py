@@ -16,6 +16,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
+from meshinfer.serving.dormancy import wake_mesh
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.chosen_returns import ChosenReturns
 from meshinfer.serving.placement.disk_failover import DiskFailovers
@@ -157,6 +158,9 @@ class VoluntaryMoves:
             if move.kind != "speed":  # `slow_placements` spaces its own searches
                 backoff.tried = move.nodes, trio.current_time()
             proposal = await self._search(instance, move, backoff)
+            if proposal and self._node.dormancy.is_dormant:  # its memory figures may have been stale
+                await wake_mesh(self._node)
+                proposal = await self._search(instance, move, backoff)
             # The search may have taken seconds.
             current, now = self._node.instance(key, instance.epoch), trio.current_time()
             if proposal and current and blocked_until(current, move.kind, self._view(), now) <= now:

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 import trio
 
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.base.ticks import next_tick
+from meshinfer.base.ticks import next_tick, tick_seconds
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
 from meshinfer.planning.devices.engine_choice import is_measured
@@ -68,10 +68,6 @@ QUIET_SECONDS = 6.0
 """Minimum time without sessions before an instance is moved as idle. Cards report sessions up to 4 s late."""
 BUSY_PRICE = 2.0
 """A non-urgent move interrupts running responses only after they have lost this multiple of the move's cost."""
-_ACTIVE_SECONDS = 300.0
-"""For this long after its last session, an instance is still checked for sessions every `LOOK_SECONDS`."""
-_IDLE_LOOK_SECONDS = 10.0
-"""Interval of later checks. Raising it delays the first measurement of a slow response, and saves few wake-ups."""
 
 
 @dataclass(slots=True)
@@ -81,8 +77,6 @@ class _Watched:
     seats: tuple[Seat, ...]
     placed_in: Topology
     """The topology when these seats were first seen. It is the baseline for detecting new nodes and faster links."""
-    active_at: float
-    """When the instance was last placed, had sessions, or is due for an idle move."""
     look_at: float
     lost_seconds: float = 0.0
     """The time that sessions would have saved on the faster placement."""
@@ -141,7 +135,7 @@ class SlowPlacements:
         self._met.update(self._this_node.mesh.topology().by_id)
 
     def look_soon(self) -> None:
-        """Check idle instances earlier, because the view has changed."""
+        """Check the instances at the next tick, because the view has changed. A wake of the mesh is such a change."""
         for watched in self._watched.values():
             watched.look_at = min(watched.look_at, next_tick(LOOK_SECONDS))
 
@@ -154,16 +148,16 @@ class SlowPlacements:
         return math.inf
 
     def _watch(self, instance: Instance) -> _Watched:
-        now, seats, watched = trio.current_time(), instance.placement.seats, self._watched.get(instance.instance_id)
+        seats, watched = instance.placement.seats, self._watched.get(instance.instance_id)
         if watched is None or watched.seats != seats:
             mesh, own = self._this_node.mesh.topology(), self._this_node.node_id
             if own not in instance.placement.node_ids and not self._met.issuperset(instance.placement.node_ids):
                 # This node has just joined and may be the elected planner. Remove it from the baseline topology, so
                 # that it counts as a new node to which the instance could move.
                 mesh = mesh.without({own})
-            return _Watched(seats, mesh, now, next_tick(LOOK_SECONDS))
+            return _Watched(seats, mesh, next_tick(LOOK_SECONDS))
         if instance.sessions:
-            watched.active_at, watched.quiet_since = now, None
+            watched.quiet_since = None
         return watched
 
     def _is_movable(self, instance: Instance) -> bool:
@@ -182,14 +176,14 @@ class SlowPlacements:
         if (watched := self._watched.get(instance.instance_id)) is None:
             return None
         now, topology, placement = trio.current_time(), self._this_node.mesh.topology(), instance.placement
-        watched.look_at = next_tick(LOOK_SECONDS if now < watched.active_at + _ACTIVE_SECONDS else _IDLE_LOOK_SECONDS)
+        watched.look_at = next_tick(tick_seconds(LOOK_SECONDS))
         better = Improvements.between(watched.placed_in, topology, placement)
         is_present = topology.by_id.keys() >= {*placement.node_ids}
         if not instance.sessions and not (better and is_present and is_measured(topology, placement)):
             watched.quiet_since = None
             return None
         if not instance.sessions and watched.quiet_since is None:
-            watched.quiet_since = watched.active_at = now
+            watched.quiet_since = now
         quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
         speeds = [(card.speeds, card.devices, card.slowdown) for card in own] if instance.sessions else []
@@ -212,7 +206,6 @@ class SlowPlacements:
             is_due = watched.lost_seconds >= price_seconds * (BUSY_PRICE if faster.can_wait else 1)
         else:
             watched.plan_at = quiet_since + max(QUIET_SECONDS, price_seconds - watched.lost_seconds)
-            watched.active_at = max(now, watched.plan_at)  # a short response must interrupt the idle time
             is_due = now >= watched.plan_at
 
         def start() -> None:
