@@ -87,6 +87,7 @@ from meshinfer.wire.runner_control import (
     PrepareEngine,
     Rebind,
     RunnerFailed,
+    SlowHeartbeats,
     StopRunner,
     TakeConnection,
 )
@@ -262,6 +263,8 @@ class _AgentMessages:
             self._first.put(message)
         elif self._channels is not None:
             match message:
+                case SlowHeartbeats():
+                    pass  # `AgentConnection` handles it
                 case FilesStored():
                     self._files_stored.set()
                 case ExpectChannel():

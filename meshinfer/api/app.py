@@ -102,7 +102,8 @@ def make_app(
 ) -> ASGIApp:
     """Create the ASGI app of this node. `library` loads the tokenizers, by default in this process.
 
-    `wake` is awaited before each request except a monitor's. Its argument says whether the method is GET.
+    `wake` is awaited before each request, except those that monitors and hidden pages repeat. Its argument says whether
+    the method is GET.
 
     Raises:
         BadInput: the API needs a key (see `auth`), or a setting is invalid.
@@ -118,7 +119,7 @@ def make_app(
     tokens = FailoverTokens(backend.registry, mesh_key)
     # A backend that was written for an earlier release has no such member.
     batches: DetachedRequests = getattr(backend, "batches", None) or DetachedRequests()
-    monitored = HealthApi(backend, metrics).routes()
+    polled = [*HealthApi(backend, metrics).routes(), *FailoverApi(backend, tokens).routes()]
     routes = [
         *InferenceApi(backend, settings, metrics, recent, library).routes(),
         *BatchesApi(backend, batches).routes(),
@@ -129,19 +130,18 @@ def make_app(
         *PullingApi(backend, settings).routes(),
         *ControlApi(backend, settings).routes(),
         *CacheApi(backend).routes(),
-        *monitored,
+        *polled,
         *EventsApi(backend, recent, key_needed=needs_key).routes(),
         *InvitationApi(backend, settings).routes(),
         *KeysApi(backend).routes(),
         *MembersApi(backend).routes(),
         *MeshNameApi(backend, settings).routes(),
         *SignInApi(settings, backend.registry, signers).routes(),
-        *FailoverApi(backend, tokens).routes(),
         *DescribingApi(needs_key=needs_key or settings.api_open).routes(),
         *PageApi(backend).routes(),
     ]
     for each in routes:
-        if wake and each not in monitored:
+        if wake and each not in polled:
             each.app = _waking(each.app, wake)
         each.app = restricted(each.app, required_role(each))
     handlers: dict[Any, Callable[[Request, Exception], Awaitable[Response]]] = {

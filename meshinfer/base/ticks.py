@@ -11,7 +11,7 @@ While the node is dormant, a loop runs only every `_DORMANT_SECONDS`. When it wa
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -30,6 +30,8 @@ class Dormancy:
         self.is_dormant = False
         self.active_at = self.woke_at = -math.inf
         self.on_activity: Callable[[], None] = lambda: None
+        self.await_mesh: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Waits until the cards of all nodes are up to date after a wake."""
         self._sleeps: set[trio.CancelScope] = set()
         self._stale: set[trio.lowlevel.Task] = set()
         """The loops that have yet to update their figures on the card after a dormant sleep."""

@@ -152,6 +152,11 @@ class MembershipDriver:
         if self._membership.next_wakeup() != before:
             self._wakeup_changed.notify()
 
+    def was_declared_dead(self) -> None:
+        """Begin to resume if this node is dormant, because it then misses a stall that falls between two ticks."""
+        if self._tick_seconds > TICK_SECONDS:
+            self._resuming.stood_still(HELD_DEAD_SECONDS, trio.current_time(), in_company=True)
+
     def is_resuming(self) -> bool:
         """Whether this node has just resumed from a stall or suspension, so its view of the mesh may be stale."""
         self.tell(TimePassed())  # detect a stall first: the caller may wake before the periodic check

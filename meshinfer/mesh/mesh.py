@@ -518,6 +518,8 @@ class Mesh:
             self._driver.tell(Accused(heard.author, heard.suspects))
             if self._own_card.refute(dict(heard.suspects).get(self._own, -1)):
                 log.debug("%s suspects this node; refuted", heard.card.name)
+                if all(link.target != self._own for link in heard.links):
+                    self._driver.was_declared_dead()
                 self._driver.tell(SuspectedOurselves())
         if result in ("new", "changed") and heard.author in self._transport.peers():
             self._note_connected(heard.author)

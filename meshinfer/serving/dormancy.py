@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
@@ -47,6 +48,7 @@ async def follow_activity(this_node: ThisNode, is_working: Callable[[], bool]) -
             this_node.announce(is_idle=idle, is_dormant=dormant)
 
     dormancy.on_activity = lambda: announce(idle=False, dormant=is_dormant)
+    dormancy.await_mesh = partial(wake_mesh, this_node)
     while True:
         cards = mesh.topology().nodes
         seats = {(each.node_id, each.draining, tuple(seat.substance for seat in each.seats)) for each in cards}
@@ -92,11 +94,13 @@ async def wake_mesh(this_node: ThisNode) -> None:
 async def wake_for_request(this_node: ThisNode, is_query: bool) -> None:
     """Wake the mesh for an HTTP request, and wait for the figures that the request needs.
 
-    A query reports on all nodes. Other requests do not wait for them if a model is ready, because that would delay its
-    first token. If such a request needs a plan after all, the planner waits.
+    A query reports on all nodes. Other requests do not wait if a model is ready, because reading a GPU's memory would
+    delay its first token. The planner waits if it is asked, and so does the search for an unknown model.
     """
-    is_served = not is_query and any(each.state == "ready" for each in this_node.instances())
-    await (wake_node if is_served else wake_mesh)(this_node)
+    if not is_query and any(each.state == "ready" for each in this_node.instances()):
+        this_node.dormancy.note_activity()
+    else:
+        await wake_mesh(this_node)
 
 
 async def _until_fresh(this_node: ThisNode, are_others_awake: Callable[[], bool]) -> None:

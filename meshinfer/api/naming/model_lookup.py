@@ -14,6 +14,7 @@ from meshinfer.api.security.client_keys import needs_owner
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
+from meshinfer.base.ticks import own_dormancy
 from meshinfer.models.ollama_names import is_of_ollama
 from meshinfer.models.sources.other_stores import FoundModel, find_model, installed_models, judged
 from meshinfer.models.versions import displaced_versions, namesake_records
@@ -48,6 +49,9 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
     if len(name) > MAX_NAME_CHARACTERS:
         return None
     more = tuple(more)
+    names = names_in(backend, more)
+    if not ((exact := names.exact(name)) and exact.model_id in names.held):
+        await own_dormancy().await_mesh()  # a dormant node may not have announced a new model yet
     with trio.CancelScope() as renaming:
         while (resolved := await _meant_here(backend, name, more)) and _is_displaced(backend, resolved.model_id):
             renaming.deadline = min(renaming.deadline, trio.current_time() + _ANNOUNCE_SECONDS)

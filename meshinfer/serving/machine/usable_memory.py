@@ -81,7 +81,7 @@ class SteadyBytes:
         return abs(reading - self.value) <= max(NEWS_BYTES, NEWS_SHARE * self.value)
 
     def take(self, reading: int) -> int:
-        """Like `read`, but accept a large change at once, because there are no recent readings to confirm it with."""
+        """Like `read`, but accept a large change at once, because a plan waits for it."""
         self.value, self._since = self.value if self._is_near(reading) else reading, None
         return self.value
 
@@ -222,11 +222,14 @@ class UsableMemory:
         follows = settings.memory_limit_follows or not settings.memory_limit_bytes
         while True:
             dormancy = own_dormancy()
-            was_dormant = await dormancy.sleep_to_refresh(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
+            if (was_dormant := dormancy.is_dormant) and self._usable.is_changing:
+                await trio.sleep(CONFIRM_SECONDS)
+            else:
+                await dormancy.sleep_to_refresh(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
             now = trio.current_time()
-            if was_dormant and not dormancy.is_dormant:
+            if has_woken := was_dormant and not dormancy.is_dormant:
                 self._read_at = -math.inf
-            elif was_dormant and self._gpu_free and not any(self._heartbeats()):
+            elif was_dormant and self._gpu_free and not (any(self._heartbeats()) or self._usable.is_changing):
                 continue  # a query would start a process, and would keep the GPU from powering down
             if follows:
                 await (self._read_gpu(self._gpu_free, now) if self._gpu_free else self._read_main_memory(now))
@@ -241,7 +244,7 @@ class UsableMemory:
                 device_bytes=None if self._gpu_free else self._wired_limit() or self._metal_bytes,
             )
             reading = min(reading, self._got_bytes) if now < self._got_until else reading
-            usable = self._usable.take(reading) if was_dormant else self._usable.read(reading, now)
+            usable = self._usable.take(reading) if has_woken else self._usable.read(reading, now)
             if usable != card.memory_usable_bytes:
                 self._announce(memory_usable_bytes=usable)
                 log.debug("this node now offers %s of memory", format_bytes(usable))

@@ -156,6 +156,8 @@ class VoluntaryMoves:
         key = instance.instance_id
         try:
             if move.kind != "speed":  # `slow_placements` spaces its own searches
+                if move.nodes != backoff.tried[0]:  # a retry that woke the mesh would keep it awake for good
+                    await wake_mesh(self._node)
                 backoff.tried = move.nodes, trio.current_time()
             proposal = await self._search(instance, move, backoff)
             if proposal and self._node.dormancy.is_dormant:  # its memory figures may have been stale

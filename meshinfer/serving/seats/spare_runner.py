@@ -87,9 +87,7 @@ class SpareRunner:
         spare = self._spare
         if spare is not None and not (spare.is_alive and self._prepared and self._may_keep()):
             self._spare = None
-            log.debug(
-                "the spare runner ends: %s", "its memory or its device is gone" if spare.is_alive else "it crashed"
-            )
+            log.debug("the spare runner ends: %s", "it is no longer wanted" if spare.is_alive else "it crashed")
             await spare.stop()
         elif spare is None and trio.current_time() >= self._not_before and self._may_start():
             try:

@@ -13,8 +13,11 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.errors import NoRoom
+from meshinfer.base.ticks import Dormancy, begin_ticks
 from meshinfer.base.units import MIB
 from meshinfer.mesh.announcement import SETTLE_SECONDS
+from meshinfer.mesh.membership import Membership
+from meshinfer.mesh.membership_driver import MembershipDriver
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
@@ -111,6 +114,34 @@ async def test_a_dormant_mesh_notices_a_closed_lid_and_its_return(autojump_clock
         await trio.sleep(SETTLE_SECONDS)
         cluster.resume(cluster.nodes[2])
         await cluster.until(lambda: all(len(node.sees()) == 3 for node in cluster.nodes), 9)
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+async def test_a_dormant_node_that_was_declared_dead_resumes(autojump_clock: MockClock, sleeps: bool) -> None:
+    """A node that is awake measures its stalls itself."""
+    dormancy, driver = Dormancy(), MembershipDriver(Membership(), lambda _effect: None)
+    begin_ticks(dormancy)
+    if sleeps:
+        dormancy.begin()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(driver.run)
+        await trio.sleep(23)
+        assert not driver.is_resuming()
+        driver.was_declared_dead()
+        assert driver.is_resuming() == sleeps
+        nursery.cancel_scope.cancel()
+
+
+async def test_replicas_stay_connected_in_a_dormant_mesh(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "meshinfer.serving.caches.replica")
+    async with room(3, settings=SOON) as cluster:
+        await cluster.ask(cluster.nodes[0], cluster.request(PROMPT, 2, 7))
+        await become_dormant(cluster)
+        await trio.sleep(100)
+        assert any(node.serving.this_node.own_card().replicas for node in cluster.nodes)
+    assert not caplog.records
 
 
 async def test_a_lost_announcement_only_delays_the_wake(

@@ -80,7 +80,8 @@ async def test_no_timer_runs_without_an_instance(autojump_clock: MockClock) -> N
         def before_task_step(self, task: trio.lowlevel.Task) -> None:
             self.count += task.name == "voluntary moves"
 
-    async with Cluster(random.Random(1), speed=SPEED, memory_bytes=400 * MIB).running(1) as cluster:
+    awake = {"dormant_after_seconds": 0.0}  # becoming dormant changes the view
+    async with Cluster(random.Random(1), speed=SPEED, memory_bytes=400 * MIB, settings=awake).running(1) as cluster:
         own, steps = cluster.nodes[0], Steps()
         await choose(cluster, nodes=(own.node_id,))
         await own.serving.planner_client.delete(own.instances()[0].instance_id)
