@@ -73,7 +73,7 @@ SECTIONS = {
     "planning": Section("planner --nodes 4 32 1000", "--repeats 1"),
     "transfer": Section("transfers --mib 512", "--rounds 1 --mib 128"),
     "growth": Section("growth", ""),
-    "idle": Section("idle", "--nodes 2 --seats 2 --seconds 5 --rounds 1"),
+    "idle": Section("idle", "--nodes 2 --seats 2 --warm-up 30 --seconds 5 --rounds 1"),
     "first-answer": Section("first_answer --installed --rounds 1"),
     "wine": Section("wine_stage"),
 }

@@ -7,12 +7,14 @@ switch of any of its threads. Memory is the sum of the resident sets, so shared 
 The table has the median and the range over the agents and over two halves of the run. It needs Linux.
 
 The agents become dormant after 10 s instead of 60, which shortens the run. Each first token follows a pause in which
-the mesh has become dormant. The mesh that stays awake has the same pause.
+the mesh has become dormant. The mesh that stays awake has the same pause. The agents skip the speed probes of a
+first start, because ten agents on one machine would disturb each other's probes and repeat them.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 import time
 from collections.abc import Sequence
@@ -23,7 +25,7 @@ from pathlib import Path
 import psutil
 
 from scripts.bench import assets
-from scripts.bench.tables import header, note, row, spread
+from scripts.bench.tables import header, row, spread
 from tests.e2e.mesh import MODEL, LocalMesh, client, local_mesh
 from tests.real_ollama import serving_ollama
 
@@ -33,7 +35,8 @@ NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta")
 DORMANT_SECONDS = 10
 PAUSE_SECONDS = 30.0
 """Time for a mesh to become dormant, and for the repeated announcements of that change to end."""
-CALM_SHARE = 0.1
+WARM_UP_SECONDS = 100.0
+"""Covers the first measurements of the links."""
 
 
 @dataclass(frozen=True)
@@ -85,20 +88,15 @@ def first_token_seconds(url: str, number: int) -> float:
         return time.perf_counter() - started
 
 
-def wait_for_calm() -> None:
-    """Wait until the speed probes of the new agents have ended, and their meshes have become dormant."""
-    while psutil.cpu_percent(interval=PAUSE_SECONDS) > 100 * CALM_SHARE:
-        note("the machine is still busy")
-    time.sleep(PAUSE_SECONDS)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--nodes", type=int, default=3, choices=range(2, len(NAMES) + 1))
     parser.add_argument("--seats", type=int, default=3, choices=(1, 2, 3, 5), help="agents with layers of the model")
     parser.add_argument("--rounds", type=int, default=5, help="first tokens on each mesh")
+    parser.add_argument("--warm-up", type=float, default=WARM_UP_SECONDS)
     chosen = parser.parse_args()
+    os.environ["PYTHONPATH"] = str(Path(__file__).parents[2] / "tests" / "e2e" / "without_probes")
     assets.pulled()
     names = NAMES[: chosen.nodes]
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
@@ -121,7 +119,7 @@ def main() -> None:
             "the same, awake": awake,
         }
         servers |= {label: [each.process.pid for each in mesh.agents.values()] for label, mesh in meshes.items()}
-        wait_for_calm()
+        time.sleep(chosen.warm_up)
         samples = {pid: [sample(pid)] for pids in servers.values() for pid in pids}
         for _ in range(2):
             time.sleep(chosen.seconds / 2)
