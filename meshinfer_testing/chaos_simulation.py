@@ -358,7 +358,7 @@ class _Run:
         """Wait until all nodes are dormant and their announcements have slowed, then make the faults of that moment."""
         nodes = self.cluster.nodes
         await self.cluster.until(lambda: all(each.serving.this_node.dormancy.is_dormant for each in nodes), 120)
-        await trio.sleep(self.rng.uniform(20, 80))
+        await trio.sleep(self.rng.uniform(15, 135))
         for fault in self.scenario.faults:
             if fault.moment == "dormant":
                 self._nursery.start_soon(self._do, fault)

@@ -17,10 +17,10 @@ from contextvars import ContextVar
 
 import trio
 
-_DORMANT_SECONDS = 30.0
-"""Period of a dormant node's polls. Halving it adds about 0.05 % of a core."""
+_DORMANT_SECONDS = 120.0
+"""Period of a dormant node's polls. One round takes 40 ms and 200 context switches, because many loops use threads."""
 PULSE_SECONDS = 5.0
-"""Period of what a dormant node must still notice within seconds: a lost neighbour, and its own resume from suspend."""
+"""Period of what a dormant node must still notice within seconds, such as a lost neighbour or a resume from suspend."""
 
 
 class Dormancy:
@@ -69,7 +69,7 @@ class Dormancy:
             finally:
                 self._sleeps.discard(scope)
 
-    async def sleep_to_refresh(self, seconds: float) -> bool:
+    async def sleep_to_refresh(self, seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> bool:
         """`sleep_to_tick` for a loop whose figures planners use. Returns whether the sleep was a dormant one.
 
         After such a sleep, this node is not fresh until the loop sleeps again.
@@ -77,7 +77,7 @@ class Dormancy:
         task, was_dormant = trio.lowlevel.current_task(), self.is_dormant
         (self._stale.add if was_dormant else self._stale.discard)(task)
         try:
-            await sleep_to_tick(seconds)
+            await sleep_to_tick(seconds, dormant_seconds)
         except trio.Cancelled:
             self._stale.discard(task)
             raise
@@ -126,7 +126,7 @@ def move_on_at_tick(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -
         yield scope
 
 
-async def sleep_to_tick(seconds: float) -> None:
+async def sleep_to_tick(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> None:
     """Sleep until the next tick of the period `tick_seconds`. A loop's first sleep may be shorter than the period."""
-    with move_on_at_tick(seconds):
+    with move_on_at_tick(seconds, dormant_seconds):
         await trio.sleep_forever()

@@ -33,7 +33,7 @@ import trio
 from meshinfer.base.display import is_printable_line
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
-from meshinfer.base.ticks import sleep_to_tick, tick_seconds
+from meshinfer.base.ticks import own_dormancy, sleep_to_tick, tick_seconds
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.responder import Alias, Announced, Responder, can_be_used, why_unheard
 from meshinfer.mesh.roster_keeper import RosterKeeper
@@ -43,7 +43,7 @@ from meshinfer.transport.addresses import format_address
 log = logging.getLogger(__name__)
 
 ALONE_SECONDS = 15.0
-"""mDNS announcement interval while this node has no peers.
+"""mDNS announcement interval while this node has no peers and is awake.
 
 It allows two attempts within 30 s, because Wi-Fi does not retransmit lost multicast packets.
 """
@@ -70,7 +70,7 @@ class DiscoverySchedule:
     an unchanged address. So discovery
 
         opens     with the first addresses, after each change of them, after a suspension and after an error
-        repeats   its announcement and its query every 15 s while this node is alone, and every 5 minutes with peers
+        repeats   its announcement and its query every 15 s while this node is alone and awake, otherwise every 5 minutes
 
     `now` is in seconds on any monotonic clock.
     """
@@ -107,6 +107,8 @@ class DiscoverySchedule:
 
 RECHECK_SECONDS = 5.0
 """Interval of the check for changed interfaces. Listing them takes 0.1 ms."""
+_DORMANT_RECHECK_SECONDS = 15.0
+"""The same on a dormant node. Other nodes cannot find it in a new network before the check."""
 _ASLEEP_POLL_SECONDS = 0.5
 UNHEARD_SECONDS = 10.0
 """Time within which this node must receive its own mDNS announcement, or the user is warned.
@@ -256,6 +258,7 @@ class Discovery:
         opened_at = trio.current_time()
         is_advised = False
         overslept_seconds = 0.0
+        known: tuple[str, ...] = ()
         try:
             while True:
                 self._alias_changed = trio.Event()
@@ -278,7 +281,10 @@ class Discovery:
                 if responder and responder.alias != alias and (alias or not await _drop_alias(responder)):
                     schedule.failed()
                 suspended = suspended_seconds() + overslept_seconds
-                step = schedule.next(addresses, suspended, trio.current_time(), is_alone=self.is_alone())
+                if responder and addresses != known:
+                    own_dormancy().note_activity()
+                known, is_searching = addresses, self.is_alone() and not own_dormancy().is_dormant
+                step = schedule.next(addresses, suspended, trio.current_time(), is_alone=is_searching)
                 if step == "open":
                     await _close(responder)
                     responder = Responder(self._announced(), addresses, on_record, alias)
@@ -294,7 +300,7 @@ class Discovery:
                     except Exception as error:  # noqa: BLE001 - zeroconf raises many types; a new responder follows
                         log.debug("discovery: repeating failed: %r", error)
                         schedule.failed()
-                slept_at, period_seconds = trio.current_time(), tick_seconds(RECHECK_SECONDS)
+                slept_at, period_seconds = trio.current_time(), tick_seconds(RECHECK_SECONDS, _DORMANT_RECHECK_SECONDS)
                 await self._sleep()
                 # On Windows, a system suspension shows up as an overlong sleep.
                 if (slept := trio.current_time() - slept_at) > period_seconds + RECHECK_SECONDS:
@@ -312,7 +318,7 @@ class Discovery:
         """Wait for the next check, or for a change of the alias."""
 
         async def tick(woken: trio.Event) -> None:
-            await sleep_to_tick(RECHECK_SECONDS)
+            await sleep_to_tick(RECHECK_SECONDS, _DORMANT_RECHECK_SECONDS)
             woken.set()
 
         async with trio.open_nursery() as nursery:

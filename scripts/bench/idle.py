@@ -1,6 +1,6 @@
 """What a dormant agent costs, beside Ollama and an agent that stays awake, and how much later its first token comes.
 
-    python -m scripts.bench.idle [--seconds 120] [--nodes 3] [--seats 3] [--rounds 5]
+    python -m scripts.bench.idle [--seconds 240] [--nodes 3] [--seats 3] [--rounds 5]
 
 All servers run at the same time. The figures of a server include its child processes. A wake is a voluntary context
 switch of any of its threads. Memory is the sum of the resident sets, so shared pages count once for each process.
@@ -35,6 +35,8 @@ NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta")
 DORMANT_SECONDS = 10
 PAUSE_SECONDS = 30.0
 """Time for a mesh to become dormant, and for the repeated announcements of that change to end."""
+SAMPLE_SECONDS = 8.0
+"""Short enough to see each worker thread of an agent, which ends after ten idle seconds."""
 WARM_UP_SECONDS = 100.0
 """Covers the first measurements of the links."""
 
@@ -50,9 +52,10 @@ class Sample:
     resident_bytes: int
 
 
-def sample(pid: int) -> Sample:
+def sample(pid: int, before: Sample | None = None) -> Sample:
+    """Sample a server. Threads that have ended keep their counts from `before`."""
     server = psutil.Process(pid)
-    cpu_seconds, resident_bytes, wakes = 0.0, 0, dict[str, int]()
+    cpu_seconds, resident_bytes, wakes = 0.0, 0, dict(before.wakes if before else {})
     for process in (server, *server.children(recursive=True)):
         with suppress(psutil.Error):
             cpu_seconds += sum(process.cpu_times()[:4])  # includes children that have ended
@@ -90,7 +93,7 @@ def first_token_seconds(url: str, number: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=120.0)
+    parser.add_argument("--seconds", type=float, default=240.0)
     parser.add_argument("--nodes", type=int, default=3, choices=range(2, len(NAMES) + 1))
     parser.add_argument("--seats", type=int, default=3, choices=(1, 2, 3, 5), help="agents with layers of the model")
     parser.add_argument("--rounds", type=int, default=5, help="first tokens on each mesh")
@@ -122,9 +125,12 @@ def main() -> None:
         time.sleep(chosen.warm_up)
         samples = {pid: [sample(pid)] for pids in servers.values() for pid in pids}
         for _ in range(2):
-            time.sleep(chosen.seconds / 2)
+            latest, end = {pid: taken[-1] for pid, taken in samples.items()}, time.monotonic() + chosen.seconds / 2
+            while (left := end - time.monotonic()) > 0:
+                time.sleep(min(left, SAMPLE_SECONDS))
+                latest = {pid: sample(pid, before) for pid, before in latest.items()}
             for pid, taken in samples.items():
-                taken.append(sample(pid))
+                taken.append(latest[pid])
         header("without requests", "% of a core", "wakes a second", "MiB")
         for label, pids in servers.items():
             row(label, *costs([(samples[pid][half], samples[pid][half + 1]) for pid in pids for half in range(2)]))

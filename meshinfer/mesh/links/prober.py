@@ -26,7 +26,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.base.ticks import move_on_at_tick
+from meshinfer.base.ticks import move_on_at_tick, own_dormancy
 from meshinfer.base.units import KIB, format_bytes, format_seconds
 from meshinfer.mesh.links.coordinates import OwnCoordinate
 from meshinfer.mesh.links.path_estimate import RTT_NOISE_SECONDS, is_far_shorter
@@ -49,6 +49,10 @@ LOOK_SECONDS = 1.0
 """Polling interval for due probes. A new neighbour's first probe starts within this time."""
 JOBS_AT_ONCE = 4
 """Maximum parallel round-trip probes, each on a different link. A bandwidth burst runs alone."""
+_DORMANT_SECONDS = 360.0
+"""Replaces `LOOK_SECONDS` on a dormant node, whose probes would otherwise cost more than its pings."""
+_WAKE_SECONDS = 5.0
+"""Overdue probes wait this long after a wake. By then the cards show the request, with which a probe must not compete."""
 CALL_SECONDS = 3.0
 LEAST_BULK_BYTES = 256 * KIB
 """Minimum size of a bandwidth probe, both directions together. Less would be too short even on a slow link."""
@@ -138,8 +142,10 @@ class LinkProber:
                 self._nursery = nursery
                 try:
                     while True:
-                        self._update(nursery, trio.current_time())
-                        with move_on_at_tick(LOOK_SECONDS):
+                        now = trio.current_time()
+                        if now >= own_dormancy().woke_at + _WAKE_SECONDS or self._states.keys() != {*self._members()}:
+                            self._update(nursery, now)
+                        with move_on_at_tick(LOOK_SECONDS, _DORMANT_SECONDS):
                             await self._probe_ended.wait()
                         self._probe_ended = trio.Event()
                 finally:

@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.ticks import next_tick, sleep_to_tick
 from meshinfer.models.versions import is_superseded
 from meshinfer.serving.this_node import ThisNode
 
@@ -27,11 +27,13 @@ Raising the value keeps expired blocks for longer.
 async def keep_cache_bounded(this_node: ThisNode) -> None:
     """Periodically trim the disk cache and delete the blocks of superseded weights, until cancelled."""
     store = this_node.block_store
-    expired_at = trio.current_time()
+    expiry_seconds = TRIMS_PER_EXPIRY * TRIM_SECONDS
+    expire_at = next_tick(expiry_seconds)
     while True:
-        await sleep_to_tick(TRIM_SECONDS)
-        if is_due := trio.current_time() > expired_at + (TRIMS_PER_EXPIRY - 1) * TRIM_SECONDS:
-            expired_at = trio.current_time()
+        with trio.move_on_at(expire_at):
+            await sleep_to_tick(TRIM_SECONDS)
+        if is_due := trio.current_time() >= expire_at:
+            expire_at = next_tick(expiry_seconds)
         await this_node.in_thread(store.expire if is_due else store.trim)
         for model_id, digest in await this_node.in_thread(store.models):
             nodes = this_node.mesh.topology().nodes

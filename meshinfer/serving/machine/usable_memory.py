@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import psutil
 import trio
 
-from meshinfer.base.ticks import own_dormancy
+from meshinfer.base.ticks import PULSE_SECONDS, own_dormancy
 from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
 from meshinfer.system.hardware.cpu import descendants
@@ -222,14 +222,17 @@ class UsableMemory:
         follows = settings.memory_limit_follows or not settings.memory_limit_bytes
         while True:
             dormancy = own_dormancy()
-            if (was_dormant := dormancy.is_dormant) and self._usable.is_changing:
-                await trio.sleep(CONFIRM_SECONDS)
+            was_dormant = dormancy.is_dormant
+            if self._usable.is_changing:
+                await dormancy.sleep_to_refresh(CONFIRM_SECONDS, CONFIRM_SECONDS)
+            elif self._has_standby():  # it must soon yield its memory to other programs
+                await dormancy.sleep_to_refresh(LOOK_SECONDS, PULSE_SECONDS)
             else:
-                await dormancy.sleep_to_refresh(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
+                await dormancy.sleep_to_refresh(LOOK_SECONDS)
             now = trio.current_time()
             if has_woken := was_dormant and not dormancy.is_dormant:
                 self._read_at = -math.inf
-            elif was_dormant and self._gpu_free and not (any(self._heartbeats()) or self._usable.is_changing):
+            elif was_dormant and self._gpu_free and not (self._has_standby() or self._usable.is_changing):
                 continue  # a query would start a process, and would keep the GPU from powering down
             if follows:
                 await (self._read_gpu(self._gpu_free, now) if self._gpu_free else self._read_main_memory(now))
@@ -250,6 +253,10 @@ class UsableMemory:
                 log.debug("this node now offers %s of memory", format_bytes(usable))
             if not self._gpu_free:
                 self._warn_if_short(card.memory_promised_bytes, usable)
+
+    def _has_standby(self) -> bool:
+        card = self._card()
+        return any(each.standby for each in (*(card.backups or ()), *(card.helps or ())))
 
     async def _read_main_memory(self, now: float) -> None:
         is_due = self._usable.is_changing or now >= self._read_at + CHILDREN_SECONDS

@@ -231,6 +231,10 @@ def _accept_all_members(router: GossipSub) -> None:
     router._check_graft_flood_protection = may_ask  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
+_DORMANT_HEARTBEAT_SECONDS = 30.0
+"""A message is advertised for three heartbeats. They must end before peers forget it after 120 s, and fetch it again."""
+
+
 def _slow_dormant_heartbeats(router: GossipSub) -> None:
     """Extend each heartbeat of a dormant node to its next tick.
 
@@ -241,7 +245,7 @@ def _slow_dormant_heartbeats(router: GossipSub) -> None:
     async def finish_heartbeat(topic: str) -> None:
         await last_step(topic)
         if own_dormancy().is_dormant:
-            await sleep_to_tick(router.heartbeat_interval)
+            await sleep_to_tick(router.heartbeat_interval, _DORMANT_HEARTBEAT_SECONDS)
 
     router._maintain_mesh_quality = finish_heartbeat  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
