@@ -69,6 +69,8 @@ SWITCH_SECONDS = 0.0005
 The loop must reacquire the GIL after each system call. With Python's default of 5 ms, a thread that parses a long
 request delays each loop iteration by 20 to 40 ms.
 """
+_DORMANT_SWITCH_SECONDS = 0.005
+"""Python's default. Each thread that waits for the GIL wakes this often, and a dormant node's polls all run at once."""
 GIVE_WAY_SECONDS = 0.25
 """Interval for polling whether transfers must yield to generation. Runners report their sessions this often."""
 LEAVE_SECONDS = 45.0
@@ -302,6 +304,7 @@ async def _shrink_when_dormant(agent: AgentParts) -> None:
     watch, was_dormant = this_node.mesh.changes(), False
     while True:
         await watch.changed()
+        sys.setswitchinterval(_DORMANT_SWITCH_SECONDS if this_node.dormancy.is_dormant else SWITCH_SECONDS)
         if (is_dormant := this_node.dormancy.is_dormant) and not was_dormant:
             agent.library.keep_only(await served_directories(this_node, agent.files.text_directory))
             gc.collect()

@@ -5,6 +5,7 @@
 All servers run at the same time. The figures of a server include its child processes. A wake is a voluntary context
 switch of any of its threads. Memory is the sum of the resident sets, so shared pages count once for each process.
 The table has the median and the range over the agents and over two halves of the run. It needs Linux.
+The lone agent hears the mDNS traffic of the other meshes. `--nodes 1` runs it without them.
 
 The agents become dormant after 10 s instead of 60, which shortens the run. Each first token follows a pause in which
 the mesh has become dormant. The mesh that stays awake has the same pause. The agents skip the speed probes of a
@@ -94,7 +95,7 @@ def first_token_seconds(url: str, number: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=240.0)
-    parser.add_argument("--nodes", type=int, default=3, choices=range(2, len(NAMES) + 1))
+    parser.add_argument("--nodes", type=int, default=3, choices=range(1, len(NAMES) + 1), help="1: only a lone agent")
     parser.add_argument("--seats", type=int, default=3, choices=(1, 2, 3, 5), help="agents with layers of the model")
     parser.add_argument("--rounds", type=int, default=5, help="first tokens on each mesh")
     parser.add_argument("--warm-up", type=float, default=WARM_UP_SECONDS)
@@ -111,16 +112,15 @@ def main() -> None:
 
         stack.enter_context(serving_ollama(Path(directory)))
         servers = {"Ollama": [each.pid for each in psutil.Process().children() if each.name() == "ollama"]}
-        loaded, awake = start("loaded", names, DORMANT_SECONDS), start("awake", names, 0)
-        for mesh in (loaded, awake):
+        loaded: dict[str, LocalMesh] = {}
+        for label, seconds in (("dormant", DORMANT_SECONDS), ("awake", 0)) if names[1:] else ():
+            mesh = loaded[label] = start(label, names, seconds)
             mesh.place(names[0], chosen.seats, layers=dict.fromkeys(names[: chosen.seats], LAYERS // chosen.seats))
             first_token_seconds(mesh.url(names[0]), 0)
-        meshes = {
-            "dormant, alone": start("alone", names[:1], DORMANT_SECONDS),
-            f"dormant, one of {len(names)}": start("empty", names, DORMANT_SECONDS),
-            "the same, with SmolLM2-135M loaded": loaded,
-            "the same, awake": awake,
-        }
+        meshes = {"dormant, alone": start("alone", names[:1], DORMANT_SECONDS)}
+        if loaded:
+            meshes[f"dormant, one of {len(names)}"] = start("empty", names, DORMANT_SECONDS)
+        meshes |= {f"{label}, with SmolLM2-135M loaded": mesh for label, mesh in loaded.items()}
         servers |= {label: [each.process.pid for each in mesh.agents.values()] for label, mesh in meshes.items()}
         time.sleep(chosen.warm_up)
         samples = {pid: [sample(pid)] for pids in servers.values() for pid in pids}
@@ -135,10 +135,12 @@ def main() -> None:
         for label, pids in servers.items():
             row(label, *costs([(samples[pid][half], samples[pid][half + 1]) for pid in pids for half in range(2)]))
 
-        waits = {"dormant": list[float](), "awake": list[float]()}
+        if not loaded:
+            return
+        waits = {label: list[float]() for label in loaded}
         for number in range(1, chosen.rounds + 1):
             time.sleep(PAUSE_SECONDS * (number > 1))
-            for label, mesh in (("dormant", loaded), ("awake", awake)):
+            for label, mesh in loaded.items():
                 waits[label].append(first_token_seconds(mesh.url(names[0]), number))
                 time.sleep(2)  # the request's KV cache is still being stored
         print()
