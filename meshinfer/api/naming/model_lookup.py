@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 
 import trio
@@ -11,7 +12,7 @@ from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
 from meshinfer.api.parameters.request_fields import model_id_of
 from meshinfer.api.security.client_keys import needs_owner
-from meshinfer.base.errors import Refused
+from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import own_dormancy
@@ -49,8 +50,7 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
     if len(name) > MAX_NAME_CHARACTERS:
         return None
     more = tuple(more)
-    names = names_in(backend, more)
-    if not ((exact := names.exact(name)) and exact.model_id in names.held):
+    if not _is_held(names_in(backend, more), name):
         await own_dormancy().await_mesh()  # a dormant node may not have announced a new model yet
     with trio.CancelScope() as renaming:
         while (resolved := await _meant_here(backend, name, more)) and _is_displaced(backend, resolved.model_id):
@@ -60,6 +60,12 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
     raise Refused(
         f"another laptop has a different {name}, and this one cannot be renamed yet", do="see the agent's log"
     )
+
+
+def _is_held(names: ModelNames, name: str) -> bool:
+    with suppress(UnknownModel):  # the name matches several models
+        return (meant := names.exact(name) or names.resolve(name, None)) is not None and meant.model_id in names.held
+    return False
 
 
 async def model_with_id(backend: Backend, text: str) -> MeantModel | None:

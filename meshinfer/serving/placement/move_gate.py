@@ -9,8 +9,8 @@ A move of a large model takes minutes, so an instance has at most one move pendi
     speed   otherwise                                   the elected planner when `slow_placements` asks
 
 The elected planner cannot time a return: it may be the node that was away, and a node has no record of its own
-absences. All kinds pass the same guards (`blocked_until`), and share the instance's `MoveBackoff`. `moves` acts on the
-decision.
+absences. All kinds pass the same guards (`blocked_until`), and share the deciding node's `MoveBackoff` for the instance.
+`moves` acts on the decision.
 """
 
 from __future__ import annotations
@@ -57,15 +57,16 @@ class MoveBackoff:
     tried: tuple[frozenset[NodeId], float] = frozenset(), -math.inf
     """The target nodes and the time of the latest attempt that did not move the instance."""
     failed_loads: int = 0
+    is_on_disk: bool = False
 
-    def observe(self, is_away: bool, now: float) -> None:
-        """Record whether the instance is on disk or off its chosen placement."""
+    def observe(self, is_away: bool, now: float, *, is_on_disk: bool = False) -> None:
+        """Record whether the instance is off its preferred placement. A switch to disk counts even if it was off before."""
         if now >= self.at + CALM_SECONDS:
             self.count = 0
-        if is_away and not self.is_away:
+        if (is_away and not self.is_away) or (is_on_disk and not self.is_on_disk):
             self.add_move(now)
             self.clear_attempts()
-        self.is_away = is_away
+        self.is_away, self.is_on_disk = is_away, is_on_disk
 
     def add_move(self, now: float) -> None:
         self.count, self.at = self._recent(now) + 1, now

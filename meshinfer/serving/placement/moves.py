@@ -16,12 +16,14 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
+from meshinfer.base.ticks import next_tick, tick_seconds
 from meshinfer.serving.dormancy import wake_mesh
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.chosen_returns import ChosenReturns
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.move_gate import (
     CALM_SECONDS,
+    LOOK_SECONDS,
     MoveBackoff,
     MoveKind,
     MoveProposal,
@@ -37,6 +39,12 @@ from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.messages import ChosenPlacement
 
 log = logging.getLogger(__name__)
+
+_REFRESH_SECONDS = 900.0
+"""How often the retries of a return wake a dormant mesh, whose nodes do not read their GPUs' memory.
+
+If every retry did, the mesh would stay awake for as long as the model does not fit.
+"""
 
 
 class VoluntaryMoves:
@@ -113,6 +121,9 @@ class VoluntaryMoves:
             if move.at <= now:
                 self._busy.add(key)
                 tasks.start_soon(self._attempt, instance, move, backoff)
+            elif self._node.dormancy.is_dormant and move.kind != "speed" and move.nodes == backoff.tried[0]:
+                # A retry can succeed only with other memory figures, and those change the view.
+                deadline = min(deadline, max(move.at, next_tick(tick_seconds(LOOK_SECONDS))))
             else:
                 deadline = min(deadline, move.at)
         return deadline
@@ -131,13 +142,14 @@ class VoluntaryMoves:
     def _observed(self, instance: Instance, wishes: MoveWishes, now: float) -> MoveBackoff:
         """Update the instance's back-off. Every node does that, for its status reports."""
         key, placement = instance.instance_id, instance.placement
+        is_on_disk = placement.stands_in_for is not None
         choice = self._chosen.choices.latest.get(placement.model_id) if self._chosen else None
         if self._choices.setdefault(key, choice) != choice:
             # A new choice and its placement arrive in any order. The time between them is no displacement.
-            self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True)
+            self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True, is_on_disk=is_on_disk)
         backoff = self._backoffs[key]
         if instance.state == "ready":
-            backoff.observe(bool(placement.stands_in_for or wishes.chosen), now)
+            backoff.observe(is_on_disk or bool(wishes.chosen), now, is_on_disk=is_on_disk)
         return backoff
 
     def _view(self) -> MoveView:
@@ -156,7 +168,9 @@ class VoluntaryMoves:
         key = instance.instance_id
         try:
             if move.kind != "speed":  # `slow_placements` spaces its own searches
-                if move.nodes != backoff.tried[0]:  # a retry that woke the mesh would keep it awake for good
+                dormancy = self._node.dormancy
+                is_stale = dormancy.is_dormant and trio.current_time() >= dormancy.woke_at + _REFRESH_SECONDS
+                if is_stale or move.nodes != backoff.tried[0]:
                     await wake_mesh(self._node)
                 backoff.tried = move.nodes, trio.current_time()
             proposal = await self._search(instance, move, backoff)

@@ -111,8 +111,9 @@ def next_backups(
         if key.instance_id not in states:
             # Keep the backup for a while: an instance that has lost all its nodes leaves the view, but the next request
             # places it again.
-            if backup.seat.node_id not in topology.by_id and now < backup.seen_at + WARM_SECONDS:
-                found[key] = replace(backup, is_serving=False)
+            seen_at = now if backup.is_serving else backup.seen_at  # a dormant node's last poll may be minutes ago
+            if backup.seat.node_id not in topology.by_id and now < seen_at + WARM_SECONDS:
+                found[key] = replace(backup, is_serving=False, seen_at=seen_at)
         elif states[key.instance_id] != "ready":
             not_before = max(backup.not_before, now + SETTLE_SECONDS)
             found[key] = replace(backup, is_serving=False, seen_at=now, not_before=not_before)

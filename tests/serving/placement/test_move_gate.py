@@ -106,3 +106,12 @@ def test_moves_of_any_kind_make_the_next_one_later_for_an_hour() -> None:
     assert (backoff.price_seconds(100, 2), backoff.stay_seconds) == (140, 2 * STAY_SECONDS)
     backoff.observe(True, 1 + CALM_SECONDS)
     assert (backoff.price_seconds(100, 1 + CALM_SECONDS), backoff.stay_seconds) == (110, STAY_SECONDS)
+
+
+def test_each_switch_to_disk_doubles_the_wait_while_a_chosen_node_is_away() -> None:
+    backoff = MoveBackoff()
+    backoff.observe(True, 0.0)
+    first = backoff.stay_seconds
+    for now, is_on_disk in enumerate((True, False, True)):
+        backoff.observe(True, 100.0 + now, is_on_disk=is_on_disk)
+    assert backoff.stay_seconds == 4 * first

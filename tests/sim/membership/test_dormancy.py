@@ -144,6 +144,17 @@ async def test_replicas_stay_connected_in_a_dormant_mesh(
     assert not caplog.records
 
 
+async def test_a_standby_outlasts_the_loss_of_its_model_in_a_dormant_mesh(autojump_clock: MockClock) -> None:
+    async with room(2, on=(0,), memory_bytes=200 * MIB, settings=SOON) as cluster:
+        holder, backup = cluster.nodes
+        await become_dormant(cluster)
+        await trio.sleep(30)
+        assert cluster.fabric.standbys_of(backup.node_id)
+        cluster.kill(holder)
+        await trio.sleep(5)
+        assert cluster.fabric.standbys_of(backup.node_id)
+
+
 async def test_a_lost_announcement_only_delays_the_wake(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
