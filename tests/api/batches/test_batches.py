@@ -184,7 +184,8 @@ async def test_a_batch_gives_way_to_another_model(tmp_path: Path, monkeypatch: p
         backend.set_card(backend.node_id, awaited=(backend.requests[0].model_id,))
         await backend.wait_idle()
         backend.script = Script()
-        await backend.delete(backend.instances()[0].instance_id)
+        for instance in backend.instances():  # the scripted backend may place one for each line
+            await backend.delete(instance.instance_id)
         backend.set_card(backend.node_id, awaited=())
         await when(server, batch, lambda now: "need the memory" in (now.waiting_for or ""))
         await trio.sleep(0.3)
