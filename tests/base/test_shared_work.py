@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.shared_work import SharedWork
@@ -12,7 +13,9 @@ pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 @pytest.mark.parametrize("has_owner", [False, True])
-async def test_impatient_tasks_get_the_result_of_one_job(nursery: trio.Nursery, has_owner: bool) -> None:
+async def test_impatient_tasks_get_the_result_of_one_job(
+    autojump_clock: MockClock, nursery: trio.Nursery, has_owner: bool
+) -> None:
     shared, begun, found = SharedWork[str](), list[float](), None
     if has_owner:
         nursery.start_soon(shared.run)
@@ -29,7 +32,7 @@ async def test_impatient_tasks_get_the_result_of_one_job(nursery: trio.Nursery, 
     assert (found, len(begun)) == ("done", 1)
 
 
-async def test_own_work_waits_for_an_abandoned_job_and_does_not_get_its_error() -> None:
+async def test_own_work_waits_for_an_abandoned_job_and_does_not_get_its_error(autojump_clock: MockClock) -> None:
     shared, began = SharedWork[str](), trio.current_time()
 
     async def fail() -> None:

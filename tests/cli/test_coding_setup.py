@@ -14,6 +14,7 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
 from meshinfer.cli.coding_setup.places import Invocation, Served, parse_json, read_markdown
+from tests import slow_except
 
 SERVED = Served("http://127.0.0.1:1234", "our-key", "ours", 70000)
 OTHER = "http://other.invalid"
@@ -79,7 +80,7 @@ FRONT_MATTER = {
 }
 
 
-@pytest.mark.parametrize("form", FRONT_MATTER)
+@pytest.mark.parametrize("form", slow_except(list(FRONT_MATTER), FRONT_MATTER.keys() - {"after deep nesting"}))
 def test_a_sub_agents_model_is_found_in_each_form_of_front_matter(form: str, tmp_path: Path):
     files = [tmp_path / "project" / name / "agents" / "helper.md" for name in (".claude", ".opencode")]
     invocation = user(tmp_path, {})

@@ -130,6 +130,7 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     this_node: Any = SimpleNamespace(
         node_id=C,
         in_thread=at_once,
+        until_placed=trio.lowlevel.checkpoint,
         instances=lambda: [SimpleNamespace(placement=each, state="ready") for each in (first, second)],
         mesh=SimpleNamespace(topology=lambda: topology),
         own_card=lambda: topology.by_id[C],
@@ -154,6 +155,7 @@ async def test_a_pause_ends_a_copy_and_starts_none(autojump_clock: MockClock) ->
     this_node: Any = SimpleNamespace(
         node_id=C,
         in_thread=at_once,
+        until_placed=trio.lowlevel.checkpoint,
         instances=lambda: [SimpleNamespace(placement=placement, state="ready")],
         mesh=SimpleNamespace(topology=lambda: topology),
         own_card=lambda: own,

@@ -30,6 +30,8 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, Waiting
 from tests.sim.whole_agents import SMALL_MODEL
 
+pytestmark = pytest.mark.ci
+
 PROMPT, TOKENS = tuple(range(100)), 100
 OTHER = replace(SMALL_MODEL, model_id=ModelId("phantom/other"), digest="5e" * 24)
 

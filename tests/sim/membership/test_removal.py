@@ -25,6 +25,8 @@ from meshinfer.wire.warning_topics import WarningTopic
 from tests import slow_except
 from tests.sim.failover.test_leaving import place_on
 
+pytestmark = pytest.mark.ci
+
 FIRST_CODE = "asleep-stood-surface-apache-cane-robotics"
 
 

@@ -60,6 +60,7 @@ def test_64_000_tokens_move_no_layer(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", slow_except(["Qwen3.6-35B-A3B", "DeepSeek-V4-Flash"], ["Qwen3.6-35B-A3B"]))
+@pytest.mark.ci
 def test_128_000_tokens_move_few_layers(name: str) -> None:
     mesh = converse(name, 31_000, 32_400, 3)
     assert mesh.moved_bytes() <= 2e9

@@ -163,6 +163,7 @@ def test_the_fewest_slots_give_the_resident_logits(layout: str, tmp_path: Path) 
 
 @pytest.mark.skipif(not PLATFORM.keeps_weights, reason="needs the CPU kernels")
 @pytest.mark.parametrize("bits", [0, 16])
+@pytest.mark.ci
 def test_slots_in_the_files_order_give_the_logits_of_interleaved_k_quants(bits: int, tmp_path: Path) -> None:
     shape = replace(HYBRID_MOE, layers=4, hidden=256, inner=256, heads=2, experts=32, routes_evenly=True)
     write_gguf(tmp_path / "model.gguf", shape)
@@ -223,6 +224,7 @@ def converting_seat(directory: Path, layer: int, slots: int, experts: int = 64) 
 @on_a_cpu
 @pytest.mark.parametrize("shares_memory", [True, False])
 @pytest.mark.parametrize(("layer", "stacks"), [(1, 1), (0, 2)])
+@pytest.mark.ci
 def test_a_layers_misses_take_one_wait_as_far_as_the_read_buffers_hold_them(
     layer: int, stacks: int, shares_memory: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
