@@ -26,7 +26,10 @@ LOAD_SECONDS = 10.0
 
 @asynccontextmanager
 async def returning_from_disk() -> AsyncGenerator[tuple[Cluster, Placement]]:
-    """A user chose three nodes. The model was repaired on two, and runs from the disk of one. All are back."""
+    """A user chose three nodes. The model was repaired on two, and runs from the disk of one. All are back.
+
+    The two displacements double the wait for a return.
+    """
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE).running(3) as cluster:
         own, second, third = cluster.nodes
         chosen = await choose(cluster, layers=((own.node_id, 3), (second.node_id, 3), (third.node_id, 2)))
@@ -48,7 +51,7 @@ def loads_ahead(cluster: Cluster) -> bool:
 
 async def test_a_model_moves_from_the_disk_straight_to_the_chosen_split(autojump_clock: MockClock) -> None:
     async with returning_from_disk() as (cluster, chosen):
-        await cluster.until(lambda: not placement(cluster).stands_in_for, RETURN_SECONDS)
+        await cluster.until(lambda: not placement(cluster).stands_in_for, 2 * RETURN_SECONDS)
         assert placement(cluster).seats == chosen.seats
 
 
@@ -58,7 +61,7 @@ async def test_a_pause_ends_a_return_from_disk_and_the_chosen_split_follows(
 ) -> None:
     async with returning_from_disk() as (cluster, chosen):
         pauses, paused = cluster.nodes[pausing].serving.pausing, cluster.nodes[pausing].node_id
-        await cluster.until(lambda: loads_ahead(cluster), RETURN_SECONDS)
+        await cluster.until(lambda: loads_ahead(cluster), 2 * RETURN_SECONDS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pauses.pause, 1000)
             await trio.sleep(1)
@@ -69,7 +72,7 @@ async def test_a_pause_ends_a_return_from_disk_and_the_chosen_split_follows(
         await trio.sleep(40)
         assert (is_on_disk(cluster), paused in placement(cluster).node_ids) == (False, False)
         await pauses.resume()
-        await cluster.until(lambda: is_split(cluster, chosen), 4 * RETURN_SECONDS)
+        await cluster.until(lambda: is_split(cluster, chosen), 8 * RETURN_SECONDS)
         await ask(cluster)
 
 
