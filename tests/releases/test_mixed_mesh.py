@@ -13,11 +13,14 @@ import platformdirs
 import pytest
 
 from meshinfer.models.record_files import read_records
+from meshinfer.system import agent_process
 from meshinfer.system.files import write_atomically
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask, assert_same_text
+
+pytestmark = pytest.mark.timeout(1400)
 
 LAST_RELEASE = "ca99b8f71b62f4a452ff998fff1ba127fb5569c7"
 WITHOUT_ROSTER = "3ad14132e91730f4fa6f93c245f915c756131dba"
@@ -56,6 +59,12 @@ def unpack_release(commit: str, directory: Path) -> None:
         shutil.copytree(ROOT / path, directory / path)
 
 
+@pytest.fixture(autouse=True)
+def time_to_compile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A release compiles its own kernels, which can take over seven minutes beside other tests."""
+    monkeypatch.setattr(agent_process, "START_SECONDS", 1000.0)
+
+
 class OneOldNode(OneMachine):
     """n1 runs a release, and has to fetch its layers."""
 
@@ -81,7 +90,6 @@ def stages(group: AgentGroup[OneOldNode]) -> list[str]:
 
 @pytest.mark.ci
 @pytest.mark.posix("it starts the old node with env")
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [LAST_RELEASE, pytest.param(WITHOUT_ROSTER, marks=pytest.mark.slow)])
 def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
     model_store: Path, release: str
@@ -108,7 +116,6 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
 
 @pytest.mark.slow
 @pytest.mark.posix("it starts the old node with env")
-@pytest.mark.timeout(600)  # that release compiles its own kernels
 def test_the_old_version_is_named_before_a_removal_and_joins_with_the_new_code(model_store: Path) -> None:
     with agent_group(OneOldNode, model_store, 0) as group:
         group.machines.release = WITHOUT_ROSTER
