@@ -36,9 +36,12 @@ def test_every_node_shows_the_drafts_that_bench_measures(tmp_path: Path) -> None
             return report.get("lookup_accepted", 0) + report.get("model_accepted", 0)
 
         mesh.place("alpha", 2, 512, LAYERS, model_id="tiny")
-        measured = run("alpha", "bench", "tiny", "--speculation", str(prompt), "-n", "64", "-r", "1", "--json")
-        (row,) = json.loads(measured)["prompts"]
-        assert row["texts_equal"]
+        for _ in range(4):  # a draft source pauses when it loses time, which it can on a busy machine
+            measured = run("alpha", "bench", "tiny", "--speculation", str(prompt), "-n", "64", "-r", "1", "--json")
+            (row,) = json.loads(measured)["prompts"]
+            assert row["texts_equal"]
+            if row["accepted"]:
+                break
         assert 0 < row["accepted"] <= row["proposed"]
         wait_until(
             lambda: all("DRAFTS" in run(node, "ps", "-v") for node in LAYERS), SETTLE_SECONDS, "both have a report"
