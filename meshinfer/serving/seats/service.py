@@ -323,7 +323,10 @@ class SeatService:
 
     async def _refresh_counters(self) -> None:
         while True:
-            await sleep_to_tick(REPORT_SECONDS)
+            if self._this_node.own_card().blocked:  # a blocked path must expire on time, also on a dormant node
+                await sleep_to_tick(REPORT_SECONDS, REPORT_SECONDS)
+            else:
+                await sleep_to_tick(REPORT_SECONDS)
             self._announce(counters=True)
 
     # --- this node's card -----------------------------------------------------------------------
