@@ -5,6 +5,7 @@ Chromium is the one on the PATH. The tests are skipped only where there is none.
 
 from __future__ import annotations
 
+import logging
 import shutil
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -14,13 +15,15 @@ from typing import Any, TypeVar
 
 import pytest
 import trio
-from playwright.sync_api import Page, ViewportSize, expect, sync_playwright
+from playwright.sync_api import Page, Request, ViewportSize, expect, sync_playwright
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer_testing.backend import FakeBackend
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -29,6 +32,7 @@ PROGRAMS = (
     "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
 )
 PATIENCE_MS = 30_000
+OPEN_ATTEMPTS = 5
 # Without these, Chromium looks for updates and accounts.
 QUIET = (
     "--disable-background-networking",
@@ -137,16 +141,33 @@ class Tab:
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("console", lambda news: self.errors.append(news.text) if "Content Security" in news.text else None)
         page.on("dialog", lambda dialog: dialog.accept())
+        self._has_network_changed = False
+        page.on("requestfailed", self._note_failure)
         self._tools = page.context.new_cdp_session(page)
 
+    def _note_failure(self, request: Request) -> None:
+        log.warning("%s failed: %s", request.url, request.failure)  # pytest shows it if the test fails
+        self._has_network_changed |= request.failure == "net::ERR_NETWORK_CHANGED"
+
     def open(self, node: Node, path: str, screen: str) -> None:
-        """Open the page as in a new browser."""
+        """Open the page as in a new browser.
+
+        Chromium aborts queued requests, also on loopback, when an address of this machine changes. Tests of the network
+        cause that, so the page is then opened again.
+        """
         self.close()
         self.page.set_viewport_size(SCREENS[screen])
-        self._tools.send(
-            "Storage.clearDataForOrigin", {"origin": node.url, "storageTypes": "cookies,local_storage,indexeddb"}
-        )
-        self.page.goto(f"{node.url}/{path}")
+        for _ in range(OPEN_ATTEMPTS):
+            self._has_network_changed = False
+            self._tools.send(
+                "Storage.clearDataForOrigin", {"origin": node.url, "storageTypes": "cookies,local_storage,indexeddb"}
+            )
+            self.page.goto(f"{node.url}/{path}")
+            if not self._has_network_changed:
+                return
+            self.page.goto("about:blank")
+            self.errors.clear()
+        pytest.fail(f"the network changed during each of {OPEN_ATTEMPTS} attempts to open the page")
 
     def close(self) -> None:
         self.page.goto("about:blank")
