@@ -31,7 +31,15 @@ from meshinfer.base.units import KIB, format_bytes, format_seconds
 from meshinfer.mesh.links.coordinates import OwnCoordinate
 from meshinfer.mesh.links.path_estimate import RTT_NOISE_SECONDS, is_far_shorter
 from meshinfer.mesh.links.probe_offers import ProbeChannels, ProbeOffers
-from meshinfer.mesh.links.probe_plan import Job, ProbeBudget, candidate_hosts, contenders, is_idle, next_job
+from meshinfer.mesh.links.probe_plan import (
+    DOUBT_SECONDS,
+    Job,
+    ProbeBudget,
+    candidate_hosts,
+    contenders,
+    is_idle,
+    next_job,
+)
 from meshinfer.mesh.links.state import LinkChange, LinkInputs, LinkState
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.routes import Routes
@@ -145,7 +153,9 @@ class LinkProber:
                         now = trio.current_time()
                         if now >= own_dormancy().woke_at + _WAKE_SECONDS or self._states.keys() != {*self._members()}:
                             self._update(nursery, now)
-                        with move_on_at_tick(LOOK_SECONDS, _DORMANT_SECONDS):
+                        # A sample that disagrees is repeated soon, also on a dormant node: the link may have changed.
+                        is_in_doubt = any(state.current.in_doubt for state in self._states.values())
+                        with move_on_at_tick(LOOK_SECONDS, DOUBT_SECONDS if is_in_doubt else _DORMANT_SECONDS):
                             await self._probe_ended.wait()
                         self._probe_ended = trio.Event()
                 finally:

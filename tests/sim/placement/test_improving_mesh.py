@@ -38,9 +38,9 @@ def test_a_cable_brings_a_tensor_group_until_it_is_pulled(memory_bytes: int) -> 
         async with mesh.serving():
             await mesh.respond(mesh.text(8), 20)
             assert instance(mesh).placement.strategy == "pipeline"
-            mesh.use(THUNDERBOLT)  # a dormant mesh probes its links only every few minutes
+            mesh.use(THUNDERBOLT)
             await mesh.until(
-                lambda: (instance(mesh).placement.strategy, instance(mesh).state) == ("tensor", "ready"), 3000
+                lambda: (instance(mesh).placement.strategy, instance(mesh).state) == ("tensor", "ready"), 300
             )
             await mesh.respond(mesh.text(8), 20)
             mesh.use(replace(HOME_WIFI, latency_seconds=0.02))
