@@ -50,7 +50,7 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
     if len(name) > MAX_NAME_CHARACTERS:
         return None
     more = tuple(more)
-    if not _is_held(names_in(backend, more), name):
+    if any(card.is_dormant for card in backend.topology().nodes) and not _is_held(names_in(backend, more), name):
         await own_dormancy().await_mesh()  # a dormant node may not have announced a new model yet
     with trio.CancelScope() as renaming:
         while (resolved := await _meant_here(backend, name, more)) and _is_displaced(backend, resolved.model_id):
