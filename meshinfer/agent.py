@@ -295,17 +295,21 @@ async def _stay_reachable(agent: AgentParts, api_host: str, announce: Callable[[
 def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
     this_node, directory = agent.serving.this_node, agent.files.text_directory
     nursery.start_soon(load_tokenizers_ahead, this_node, directory, agent.library.load_ahead, name="tokenizers")
-    nursery.start_soon(_shrink_when_dormant, agent, name="dormant memory")
+    nursery.start_soon(_follow_dormancy, agent, name="dormant process")
 
 
-async def _shrink_when_dormant(agent: AgentParts) -> None:
-    """Whenever this node becomes dormant, end the prompt processes of unloaded models and return freed memory."""
+async def _follow_dormancy(agent: AgentParts) -> None:
+    """Keep the GIL's switch interval long while this node is dormant.
+
+    Whenever it becomes dormant, also end the prompt processes of unloaded models and return freed memory.
+    """
     this_node = agent.serving.this_node
     watch, was_dormant = this_node.mesh.changes(), False
     while True:
         await watch.changed()
-        sys.setswitchinterval(_DORMANT_SWITCH_SECONDS if this_node.dormancy.is_dormant else SWITCH_SECONDS)
-        if (is_dormant := this_node.dormancy.is_dormant) and not was_dormant:
+        is_dormant = this_node.dormancy.is_dormant
+        sys.setswitchinterval(_DORMANT_SWITCH_SECONDS if is_dormant else SWITCH_SECONDS)
+        if is_dormant and not was_dormant:
             agent.library.keep_only(await served_directories(this_node, agent.files.text_directory))
             gc.collect()
             release_freed_memory()

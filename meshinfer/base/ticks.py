@@ -99,7 +99,7 @@ def begin_ticks(dormancy: Dormancy | None = None) -> None:
 
 
 def own_dormancy() -> Dormancy:
-    """The dormancy of the node to which the current task belongs."""
+    """The dormancy of the node to which the current task belongs, for code that has no `ThisNode`."""
     return _dormancy.get()
 
 
@@ -120,13 +120,20 @@ def next_tick(seconds: float) -> float:
 
 
 @contextmanager
-def move_on_at_tick(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> Generator[trio.CancelScope]:
-    """Cancel the block at the next tick of the period `tick_seconds`, or when the node wakes."""
-    with own_dormancy().move_on_at(next_tick(tick_seconds(seconds, dormant_seconds))) as scope:
+def move_on_at_tick(
+    seconds: float, dormant_seconds: float = _DORMANT_SECONDS, *, deadline: float = math.inf
+) -> Generator[trio.CancelScope]:
+    """Cancel the block at the next tick of the period `tick_seconds`, at `deadline`, or when the node wakes."""
+    with own_dormancy().move_on_at(min(deadline, next_tick(tick_seconds(seconds, dormant_seconds)))) as scope:
         yield scope
 
 
-async def sleep_to_tick(seconds: float, dormant_seconds: float = _DORMANT_SECONDS) -> None:
-    """Sleep until the next tick of the period `tick_seconds`. A loop's first sleep may be shorter than the period."""
-    with move_on_at_tick(seconds, dormant_seconds):
+async def sleep_to_tick(
+    seconds: float, dormant_seconds: float = _DORMANT_SECONDS, *, deadline: float = math.inf
+) -> None:
+    """Sleep until the next tick of the period `tick_seconds`. A loop's first sleep may be shorter than the period.
+
+    A loop that must act at a certain time passes it as `deadline`, because a dormant node's next tick would be late.
+    """
+    with move_on_at_tick(seconds, dormant_seconds, deadline=deadline):
         await trio.sleep_forever()

@@ -263,7 +263,7 @@ class Gossip:
             due = self._next_repeat()
             # Re-check at least once per period: the pace may change without waking this task.
             has_changed = False
-            with move_on_at_tick(PERIOD_SECONDS), trio.move_on_at(due):
+            with move_on_at_tick(PERIOD_SECONDS, deadline=due):
                 await watch.changed()
                 has_changed = True
             now, slowdown = trio.current_time(), rarity(self._view.count)

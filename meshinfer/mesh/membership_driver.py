@@ -127,7 +127,7 @@ class MembershipDriver:
         while True:
             wakeup = self._membership.next_wakeup()
             self._tick_seconds = tick_seconds(TICK_SECONDS, PULSE_SECONDS)
-            with move_on_at_tick(TICK_SECONDS, PULSE_SECONDS), trio.move_on_at(math.inf if wakeup is None else wakeup):
+            with move_on_at_tick(TICK_SECONDS, PULSE_SECONDS, deadline=math.inf if wakeup is None else wakeup):
                 await watch.changed()
                 continue
             self.tell(TimePassed())

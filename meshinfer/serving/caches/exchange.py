@@ -145,8 +145,7 @@ class BlockExchange:
                 listed: BlockList = await self._node.in_thread(partial(self._list, request.scope, request.cursor))
                 if listed.cursor != request.cursor or trio.current_time() >= deadline:
                     return encode(listed)
-                with trio.move_on_at(deadline):  # a dormant node's next tick may come after the caller's timeout
-                    await sleep_to_tick(BUSY_LOOK_SECONDS if was_busy else IDLE_LOOK_SECONDS)
+                await sleep_to_tick(BUSY_LOOK_SECONDS if was_busy else IDLE_LOOK_SECONDS, deadline=deadline)
         finally:
             self._waiting -= Counter((peer,))
 

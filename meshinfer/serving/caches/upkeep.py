@@ -30,8 +30,7 @@ async def keep_cache_bounded(this_node: ThisNode) -> None:
     expiry_seconds = TRIMS_PER_EXPIRY * TRIM_SECONDS
     expire_at = next_tick(expiry_seconds)
     while True:
-        with trio.move_on_at(expire_at):
-            await sleep_to_tick(TRIM_SECONDS)
+        await sleep_to_tick(TRIM_SECONDS, deadline=expire_at)
         if is_due := trio.current_time() >= expire_at:
             expire_at = next_tick(expiry_seconds)
         await this_node.in_thread(store.expire if is_due else store.trim)

@@ -100,8 +100,7 @@ class Demand:
         async with trio.open_nursery() as tasks:
             expires_at = math.inf
             while True:
-                with trio.move_on_at(expires_at):  # a dormant node's next tick would be late
-                    await sleep_to_tick(LOOK_SECONDS)
+                await sleep_to_tick(LOOK_SECONDS, deadline=expires_at)
                 expires_at = math.inf
                 if self._this_node.is_draining or self._this_node.mesh.is_resuming():
                     self._queue_since.clear()

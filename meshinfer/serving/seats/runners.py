@@ -23,7 +23,7 @@ import trio
 
 from meshinfer.base.errors import ERRORS_BY_CODE, EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
-from meshinfer.base.ticks import own_dormancy, sleep_to_tick, tick_seconds
+from meshinfer.base.ticks import sleep_to_tick, tick_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.machine.device_faults import RunnerFault
 from meshinfer.serving.reachability import report_unanswered_dial
@@ -508,7 +508,7 @@ class SeatRunners:
                 await sleep_to_tick(LOOK_SECONDS)
                 now = trio.current_time()
                 self._history.checked(now)
-                if (is_dormant := own_dormancy().is_dormant) != was_dormant:
+                if (is_dormant := self._this_node.dormancy.is_dormant) != was_dormant:
                     was_dormant = is_dormant
                     self._ledger.woke(now)
                     for held in self._held.values():

@@ -207,8 +207,7 @@ async def stay_awake(
             async with assertion():
                 worked_at = trio.current_time()
                 while trio.current_time() < worked_at + LINGER_SECONDS:
-                    with trio.move_on_at(worked_at + LINGER_SECONDS):
-                        await sleep_to_tick(POLL_SECONDS)
+                    await sleep_to_tick(POLL_SECONDS, deadline=worked_at + LINGER_SECONDS)
                     if is_working():
                         worked_at = trio.current_time()
 
