@@ -1,4 +1,7 @@
-"""The later decision wins, also over a node that was away. Whole agents in virtual time, with wrong clocks."""
+"""The later decision wins, also over a node that was away. Whole agents in virtual time, with wrong clocks.
+
+Simulated nodes have no model store, so `tests/e2e/model_files/test_deletion.py` tests pulls and deletions.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ import os
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -315,6 +319,7 @@ def test_an_instance_that_an_earlier_release_has_placed_stays() -> None:
 NODES = 3
 COMMANDS = [
     *["load", "unload", "unload"] * 3,
+    *["expire", "keep"] * 2,
     "ask",
     "cache on",
     "cache off",
@@ -343,13 +348,32 @@ def random_steps(rng: random.Random) -> list[Step]:
     return steps + [(at, "back", A, 0) for at in sorted(away)]
 
 
-async def outcome(room: Room, steps: list[Step], *, has_absences: bool) -> object:
-    """Play the steps. Without `has_absences`, no node sleeps, and one that was off restarts when it would return."""
+def guaranteed(steps: list[Step], pinned: tuple[str, ...]) -> dict[str, bool]:
+    """Whether each model is loaded after the steps, as far as its last command decides that."""
     off, last = set[int](), dict[str, str]()
+    for at, action, subject, _ in steps:
+        if action in {"load", "unload", "ask"} or (action == "expire" and subject not in pinned):
+            last[subject] = action
+        elif action == "off":
+            off.add(at)
+        elif action == "back" and at in off:
+            off.remove(at)
+            # A start loads the pinned models, and the remembered loads that have only expired.
+            last = {
+                model: each
+                for model, each in last.items()
+                if each != "expire" and (each == "load" or model not in pinned)
+            }
+    return {model: each == "load" for model, each in last.items() if each != "ask"}  # that may end with its node
+
+
+async def outcome(room: Room, steps: list[Step], pinned: tuple[str, ...], *, has_absences: bool) -> object:
+    """Play the steps. Without `has_absences`, no node sleeps, and one that was off restarts when it would return."""
+    off = set[int]()
+    await trio.sleep(SETTLE_SECONDS if pinned else 0)
     for at, action, subject, size in steps:
         if action not in {"back", "off", "asleep"}:
             await room.do(at, action, subject, size)
-            last |= {subject: action} if action in {"load", "unload", "ask"} else {}
         elif has_absences:
             await (room.come_back(at) if action == "back" else room.leave(at, action))
         elif action == "off":
@@ -358,9 +382,8 @@ async def outcome(room: Room, steps: list[Step], *, has_absences: bool) -> objec
             off.remove(at)
             await room.restart(at)
     await trio.sleep(SETTLE_SECONDS)
-    # A request's instance may end with its node, so compare only what the last command guarantees.
-    now = {model_id: model_id in room.loaded() for model_id, action in last.items() if action != "ask"}
-    assert now == {model_id: last[model_id] == "load" for model_id in now}
+    expected = guaranteed(steps, pinned)
+    assert {model: model in room.loaded() for model in expected} == expected, steps
     rules = [
         (
             node.serving.this_node.own_card().cache_rules.is_off,
@@ -370,7 +393,8 @@ async def outcome(room: Room, steps: list[Step], *, has_absences: bool) -> objec
         for node in map(room.node, range(NODES))
     ]
     await room.restart(*range(NODES))
-    return now, rules, room.loaded()
+    await trio.sleep(SETTLE_SECONDS if pinned else 0)
+    return rules, room.loaded()
 
 
 @pytest.mark.ci
@@ -378,8 +402,14 @@ async def outcome(room: Room, steps: list[Step], *, has_absences: bool) -> objec
 def test_absences_do_not_change_the_outcome_of_any_commands(seed: int) -> None:
     rng = random.Random(seed)
     steps, ahead_seconds = random_steps(rng), tuple(rng.choice([-HOUR, 0.0, HOUR]) for _ in range(NODES))
+    pinned = (A,) if seed % 4 == 3 else ()
     away, present = (
-        play(lambda room, each=each: outcome(room, steps, has_absences=each), (100,) * NODES, ahead_seconds)
+        play(
+            partial(outcome, steps=steps, pinned=pinned, has_absences=each),
+            (100,) * NODES,
+            ahead_seconds,
+            pinned_models=pinned,
+        )
         for each in (True, False)
     )
     assert away == present, steps
