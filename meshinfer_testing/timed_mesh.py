@@ -123,13 +123,21 @@ class TimedMesh(Cluster):
 
     @asynccontextmanager
     async def serving(self) -> AsyncGenerator[Self]:
-        """All links are measured, a first request has loaded the model, and standbys are loaded."""
+        """A first request has loaded the model, and standbys are loaded.
+
+        Up to four nodes have measured all their links before that. More would take minutes on slow Wi-Fi.
+        """
         async with self.running(len(self.laptops)):
             await trio.sleep(10)
+            if len(self.laptops) <= 4 and not self._are_links_measured():
+                await self.until(self._are_links_measured, 60)
             await self.respond(self.text(8), 2)
             await trio.sleep(15)
             yield self
         assert self.network.failures == []
+
+    def _are_links_measured(self) -> bool:
+        return all(link.speed for node in self.nodes for link in node.mesh.topology().links)
 
     def use(self, lan: SimLan) -> None:
         """Change the network between all nodes."""
