@@ -36,6 +36,8 @@ from meshinfer.system.native import llama_binding, llama_builds
 from meshinfer.system.native.llama_builds import BuildHost, LlamaBackend, builds_for
 from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 
+pytestmark = pytest.mark.ci
+
 WHEEL = f"llama_cpp_python-{LLAMA_VERSION}-py3-none-any.whl"
 JOB = """
 import json, sys, llama_cpp

@@ -14,6 +14,8 @@ from meshinfer.wire.runner_control import Heartbeat, OriginGone
 from tests.engine.mlx.every_model import alone, write_weights
 from tests.pipeline.pipeline_kit import VOCABULARY, PipelineUnderTest, plain_greedy, session, write_tiny_llama
 
+pytestmark = pytest.mark.ci
+
 PROMPTS = ([5, 17, 3], [9] * 40, list(range(1, 60)), [42])
 
 

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
+pytestmark = pytest.mark.ci
+
 DATA = Path(__file__).parent / "data"
 RELEASES = sorted(
     (path.parent for path in DATA.glob("*/names.txt")), key=lambda path: Version(path.name.replace("-", "+"))

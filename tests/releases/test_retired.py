@@ -26,6 +26,8 @@ from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import CacheOperation
 from tests.models.test_verification import damage, model
 
+pytestmark = pytest.mark.ci
+
 __all__ = ["model"]
 
 

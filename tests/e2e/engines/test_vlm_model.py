@@ -22,7 +22,7 @@ FIRST_LAYERS = {"qwen4_moe": 1, "qwen4_exp": 1, "deepseek_v41": 4, "mistral5": 2
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("name", slow_except(FIRST_LAYERS, ["qwen4_moe", "mistral5"]))
+@pytest.mark.parametrize("name", slow_except(FIRST_LAYERS, ["qwen4_moe"]))
 def test_a_split_model_answers_as_one_node_does(tmp_path: Path, name: str) -> None:
     """The second node gets a layer with n-gram tables. DeepSeek's hashes are derived from the tokenizer there."""
     source = write_tiny_text(tmp_path / "source")

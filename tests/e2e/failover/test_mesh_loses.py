@@ -30,6 +30,8 @@ from tests.e2e.mesh import (
     wait_until,
 )
 
+pytestmark = pytest.mark.ci
+
 NAMES = ("alpha", "beta", "gamma")
 STORY = "Write a story about a laptop."
 TOKENS = 48

@@ -26,7 +26,7 @@ ON_LLAMA_CPP = (
     "gemma4text", "gemma4", "gemma4moe", "gemma4small", "mistral3", "mistral_small", "qwen3next", "qwen25vl", "qwen3vl",
     "qwen3vlmoe", "olmo3", "lfm2", "glm4moelite", "nemotron",
 )  # fmt: skip
-IN_CI = ("qwen35moe", "gemma3")
+IN_CI = ("qwen35moe",)
 PROMPT = "def wrap(text, width=12345):\n\n    return [line for line in text] # It's naïve!"
 TOLERANCE, NEAR_TIE = 0.1, 0.2
 """In log-probabilities. Both sides round activations and KV caches to 16 bits or fewer."""

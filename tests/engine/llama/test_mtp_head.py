@@ -33,6 +33,8 @@ from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.pipeline_kit import GREEDY
 from tests.pipeline.resume_kit import wanted
 
+pytestmark = pytest.mark.ci
+
 DRAFTS = 3
 SAMPLED = Sampling(seed=7)
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
@@ -109,10 +111,7 @@ def record_drafts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], np.n
     return seen
 
 
-@pytest.mark.parametrize(
-    "case",
-    slow_except(list(CASES), ["qwen35", "qwen35moe", "qwen3next", "qwen4exp", "qwen4exp separate", "glm4moe", "tied"]),
-)
+@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35moe", "qwen4exp separate", "glm4moe", "tied"]))
 def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     recipe, options = CASES[case]
     file = write_gguf_model(recipe, tmp_path, **options) / "model.gguf"

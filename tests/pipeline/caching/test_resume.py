@@ -31,6 +31,8 @@ from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, Origin, wanted
 
+pytestmark = pytest.mark.ci
+
 GREEDY = Sampling(seed=0, temperature=0)
 SEEDED = Sampling(seed=7, temperature=0.9, top_p=0.95, repetition_penalty=1.2, frequency_penalty=0.4)
 SESSIONS = (

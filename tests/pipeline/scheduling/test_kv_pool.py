@@ -17,6 +17,8 @@ from tests.pipeline.caching.test_prefix_cache import GREEDY, PENALISED, prompt
 from tests.pipeline.resume_kit import FragilePipeline, Loss, Origin, wanted
 from tests.pipeline.scheduling.test_micro_batches import StaggeredPipeline
 
+pytestmark = pytest.mark.ci
+
 KINDS_OF_CACHE = ("llama", "gemma3_text", "falcon_h1")
 """Plain keys and values, sliding windows, recurrent states."""
 CROWD = (

@@ -25,6 +25,8 @@ from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from meshinfer.wire.messages import Place
 
+pytestmark = pytest.mark.ci
+
 WORKLOAD = Workload(2048, 1)
 PROMPT = tuple(range(1000))
 OTHER_PROMPT = tuple(range(5000, 6000))

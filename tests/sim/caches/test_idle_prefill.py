@@ -22,6 +22,8 @@ from meshinfer.wire.requests import Generated, GenerateRequest
 from tests.sim.caches.test_snapshots import hybrid_card
 from tests.sim.whole_agents import simulate
 
+pytestmark = pytest.mark.ci
+
 QUESTION = tuple(range(100, 160))
 PREFIX = (*QUESTION, *random.Random(0).choices(range(200), k=900))
 

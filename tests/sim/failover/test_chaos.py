@@ -151,7 +151,7 @@ def test_every_promise_holds(scenario: Scenario) -> None:
 
 @pytest.mark.parametrize("name", ["kill last at token k", "freeze runner of last", "stop first for 10 s"])
 @pytest.mark.parametrize("drafter", ["model", "head"])
-@pytest.mark.parametrize("clients", [1, 3])
+@pytest.mark.parametrize("clients", slow_except([1, 3], [3]))
 def test_speculation_keeps_the_promises(
     name: str, drafter: Literal["model", "head"], clients: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,8 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.runner_control import RunnerFailed
 from tests.sim.whole_agents import SMALL_MODEL, simulate
 
+pytestmark = pytest.mark.ci
+
 REFUSED = RunnerFailed("corrupt_model", "llama.cpp cannot load model.gguf: missing tensor 'blk.0.ssm_dt.bias'")
 ASSERTION = RunnerFailed("engine_fault", "the engine aborted: ggml.c:3662: GGML_ASSERT(ggml_can_mul_mat(a, b)) failed")
 CUDA_START = RunnerFailed("engine_fault", "the engine aborted: CUDA error: shared object initialization failed")

@@ -14,6 +14,8 @@ from meshinfer.testing.exact_answers import exact_answer
 from tests.sim.failover.test_leaving import place_on
 from tests.sim.whole_agents import three_of
 
+pytestmark = pytest.mark.ci
+
 
 def is_free(node: SimNode) -> bool:
     return not node.serving.this_node.own_card().seats and not node.serving.seats.runners.pids()

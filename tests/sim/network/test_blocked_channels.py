@@ -16,6 +16,8 @@ from meshinfer.testing.engine import DIAL_SECONDS
 from meshinfer.testing.exact_answers import exact_answer
 from tests.sim.whole_agents import three_of
 
+pytestmark = pytest.mark.ci
+
 PROMPT, TOKENS = (1, 2, 3), 60
 
 
@@ -119,7 +121,6 @@ async def test_origin_that_cannot_dial_the_first_stage_gets_another_placement(
         assert before[0] not in {holders(origin)[0], holders(origin)[-1]}
 
 
-@pytest.mark.ci
 async def test_blocked_path_is_usable_again_after_a_while(autojump_clock: trio.testing.MockClock) -> None:
     async with three_of(6) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request((1,), 2))

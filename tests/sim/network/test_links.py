@@ -37,6 +37,8 @@ from meshinfer.transport.probe_channel import LATENCY_BYTES, MAX_BURST_BYTES
 from tests import examples, slow_except
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 
+pytestmark = pytest.mark.ci
+
 FAST = LinkSpeed(0.1e-3, 110e6, 40e-6)
 SLOW = LinkSpeed(2e-3, 5e6, 40e-6)
 A, B = NodeId("n00"), NodeId("n01")

@@ -27,6 +27,8 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated
 from tests.sim.whole_agents import simulate
 
+pytestmark = pytest.mark.ci
+
 
 def named(name: str, mib: int, **more: Any) -> ModelCard:
     return model_card((mib * MIB // 2,) * 2, model_id=ModelId(f"phantom/{name}"), digest=name, **more)

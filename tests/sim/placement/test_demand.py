@@ -21,6 +21,8 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
 from tests.sim.whole_agents import SMALL_MODEL, place, simulate
 
+pytestmark = pytest.mark.ci
+
 ONE_PLACE = Workload(1024, 1)
 SLOW = replace(SPEED, step_seconds=0.1)
 

@@ -14,6 +14,8 @@ from meshinfer_testing.households import HOUSEHOLDS, Household
 from meshinfer_testing.timed_mesh import SimLan
 from tests import slow_except
 
+pytestmark = pytest.mark.ci
+
 SPARE_GB = {"Qwen3.6-35B-A3B": 8, "gpt-oss-120b": 25, "DeepSeek-V4-Flash": 0, "Qwen3.6-27B": 16, "Llama-70B": 25}
 """At most. The first household's origin would go on from its disk. Two others cannot spare their largest machine."""
 
@@ -48,7 +50,7 @@ def converse(name: str, first_tokens: int, turn_tokens: int, turns: int) -> Hous
     return mesh
 
 
-@pytest.mark.parametrize("name", HOUSEHOLDS)
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["Qwen3.6-35B-A3B", "Llama-70B"]))
 def test_outgrowing_the_first_pool_moves_no_layer(name: str) -> None:
     converse(name, 16_000, 1000, 1)
 
@@ -59,8 +61,8 @@ def test_64_000_tokens_move_no_layer(name: str) -> None:
     converse(name, 30_000, 8480, 4)
 
 
-@pytest.mark.parametrize("name", slow_except(["Qwen3.6-35B-A3B", "DeepSeek-V4-Flash"], ["Qwen3.6-35B-A3B"]))
-@pytest.mark.ci
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Qwen3.6-35B-A3B", "DeepSeek-V4-Flash"])
 def test_128_000_tokens_move_few_layers(name: str) -> None:
     mesh = converse(name, 31_000, 32_400, 3)
     assert mesh.moved_bytes() <= 2e9
@@ -80,7 +82,7 @@ def test_replicas_leave_a_slow_link_to_the_prefill(name: str) -> None:
     assert 0.9 * seconds[0] <= seconds[1]
 
 
-@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["gpt-oss-120b", "Llama-70B"]))
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["gpt-oss-120b"]))
 def test_a_response_about_doubles_the_time_of_a_prefill(name: str) -> None:
     async def run() -> None:
         async with Household(name, disk_cache=False).serving() as mesh, trio.open_nursery() as nursery:

@@ -16,6 +16,8 @@ from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 from meshinfer_testing.timed_mesh import HYBRID, SimLaptop, TimedMesh
 
+pytestmark = pytest.mark.ci
+
 MODEL = replace(HYBRID, max_context_tokens=131_072)
 FAST, SLOW = SimLaptop(1.3, 4 * GIB), SimLaptop(1.0, 4 * GIB)
 

@@ -29,6 +29,8 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport
 from tests.sim.whole_agents import SMALL_MODEL
 
+pytestmark = pytest.mark.ci
+
 WORKLOAD = Workload(4096, 1)
 WHOLE = replace(SMALL_MODEL, weight_kind="q4g64", head_kind="q4g64")
 SPLIT = model_card(layer_bytes=(8 * MIB,) * 8, weight_kind="q4g64", head_kind="q4g64")

@@ -26,6 +26,8 @@ from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import SMALL_MODEL, simulate
 
+pytestmark = pytest.mark.ci
+
 EMBEDDER = embedder_card()
 SPEED = FakeSpeed(start_seconds=0.2, load_seconds=0.3, step_seconds=0.1)
 PER_SECOND = 20

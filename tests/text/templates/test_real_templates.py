@@ -30,6 +30,8 @@ from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names
 
+pytestmark = pytest.mark.ci
+
 COMMAND_R_PLUS, FUNCTIONARY = "CohereForAI-c4ai-command-r-plus-tool_use", "meetkai-functionary-medium-v3.2"
 UNKNOWN_FORMATS = {COMMAND_R_PLUS, FUNCTIONARY, "GigaChat3-10B-A1.8B", "fireworks-ai-llama-3-firefunction-v2"}
 LLAMAS = [f"meta-llama-Llama-{version}-Instruct" for version in ("3.1-8B", "3.2-3B", "3.3-70B")]

@@ -37,6 +37,8 @@ from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
 from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.resume_kit import sharp_model, wanted
 
+pytestmark = pytest.mark.ci
+
 GREEDY = Sampling(seed=0, temperature=0)
 SEEDED = Sampling(seed=7, temperature=0.9, top_p=0.95, top_k=40)
 EVERYTHING = replace(
