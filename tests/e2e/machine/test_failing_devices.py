@@ -152,7 +152,8 @@ def test_an_interrupted_gpu_continues_with_smaller_chunks(
         assert card(agent)["accelerator"] == agent.started["accelerator"]
 
 
-@pytest.mark.parametrize("fault", ["float('nan')", pytest.param("os.abort()", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["float('nan')", "os.abort()"])
 def test_mlx_continues_on_the_cpu(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch, fault: str):
     with_runner_patch(tmp_path, monkeypatch, FAILING_MLX.format(fault=fault))
     with laptop(tmp_path, model_store, "mlx") as agent:

@@ -178,7 +178,7 @@ def test_gaps_without_spare_memory_keep_the_promises(name: str) -> None:
 
 
 ON_DISK = {scenario.name.removeprefix("experts on disk: "): scenario for scenario in disk_scenarios()}
-USUAL_ON_DISK = ["stop middle for 50 s", "kill last, and all disks are full", "kill last, and all disks fail"]
+USUAL_ON_DISK = ["stop middle for 50 s", "kill last, and all disks are full"]
 
 
 @pytest.mark.parametrize("name", slow_except(list(ON_DISK), USUAL_ON_DISK))
@@ -190,9 +190,8 @@ def test_failovers_to_the_disk_keep_the_promises(name: str) -> None:
 ASLEEP = {scenario.name: scenario for scenario in sleep_scenarios()}
 
 
-@pytest.mark.parametrize(
-    "name", slow_except(list(ASLEEP), ["asleep, experts on disk: stop last, with wakes at random"])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", list(ASLEEP))
 def test_brief_wakes_keep_the_promises(name: str) -> None:
     outcome = play(ASLEEP[name], 0)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
@@ -403,7 +402,7 @@ def test_caches_of_running_and_interrupted_answers_are_measured() -> None:
 
 @pytest.mark.parametrize(
     "scenario",
-    slow_except(change_scenarios(), [change_scenarios()[at] for at in (2, 3, 8)]),
+    slow_except(change_scenarios(), [change_scenarios()[at] for at in (3, 8)]),
     ids=lambda each: each.name,
 )
 def test_answers_survive_changing_paths_and_filling_disks(scenario: Scenario) -> None:

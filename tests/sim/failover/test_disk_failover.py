@@ -24,6 +24,7 @@ from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
+from tests import slow_except
 from tests.sim.failover.test_waiting import PROMPT, disconnect, gap, responding, room, runners
 
 MIXTURE = with_experts(model_card((8 * MIB,) * 8))
@@ -112,7 +113,7 @@ async def test_an_idle_model_keeps_its_layers_until_a_request_comes(autojump_clo
         assert not loads
 
 
-@pytest.mark.parametrize("case", ["loaded", "unloaded", "restarted", "next day"])
+@pytest.mark.parametrize("case", slow_except(["loaded", "unloaded", "restarted", "next day"], ["loaded", "restarted"]))
 async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockClock, case: str) -> None:
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE).running(2) as cluster:
         own, other = cluster.nodes
@@ -164,7 +165,7 @@ async def test_a_conversation_that_outgrows_a_repair_in_memory_goes_to_the_disk(
         await cluster.until(lambda: len(placement(cluster).seats) == 2, RETURN_SECONDS)
 
 
-@pytest.mark.parametrize(("away", "back"), [(50, 40), (150, 45)])
+@pytest.mark.parametrize(("away", "back"), [(50, 40), pytest.param(150, 45, marks=pytest.mark.slow)])
 async def test_a_flapping_node_causes_few_loads(autojump_clock: MockClock, away: float, back: float) -> None:
     async with room(model=MIXTURE) as cluster, trio.open_nursery() as nursery:
         loads = counted_loads(cluster)

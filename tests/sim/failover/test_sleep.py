@@ -16,6 +16,7 @@ from meshinfer.serving.absences import STAY_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
+from tests import slow_except
 from tests.sim.failover.test_disk_failover import (
     MIXTURE,
     RETURN_SECONDS,
@@ -56,7 +57,10 @@ async def answers_during_sleep(awake_seconds: float, interval_seconds: float, **
     "options",
     [
         {"model": MIXTURE, "speed": replace(SPEED, step_seconds=0.2)},
-        {"count": 3, "speed": replace(SPEED, step_seconds=0.2, load_seconds=40.0), "settings": {"standby": False}},
+        pytest.param(
+            {"count": 3, "speed": replace(SPEED, step_seconds=0.2, load_seconds=40.0), "settings": {"standby": False}},
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["from disk", "a slow repair in memory"],
 )
@@ -67,11 +71,13 @@ async def test_brief_wakes_cost_few_responses(autojump_clock: MockClock, options
     assert loads <= 2
 
 
+@pytest.mark.slow
 async def test_wakes_of_45_seconds_do_not_bring_the_model_back(autojump_clock: MockClock) -> None:
     _, loads = await answers_during_sleep(45, 80, model=MIXTURE, speed=replace(SPEED, step_seconds=0.2))
     assert loads == 1
 
 
+@pytest.mark.slow
 async def test_the_gaps_of_a_weak_wifi_do_not_add_up(autojump_clock: MockClock) -> None:
     async with room(model=MIXTURE, speed=replace(SPEED, step_seconds=1.5)) as cluster:
         loads = counted_loads(cluster)
@@ -92,7 +98,7 @@ async def test_a_longer_conversation_during_a_wake_stays_on_the_disk(autojump_cl
         assert is_on_disk(cluster)
 
 
-@pytest.mark.parametrize("awake_seconds", [5, STAY_SECONDS + 5])
+@pytest.mark.parametrize("awake_seconds", slow_except([5, STAY_SECONDS + 5], [5]))
 @pytest.mark.parametrize(
     "options",
     [

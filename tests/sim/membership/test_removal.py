@@ -167,7 +167,7 @@ async def test_a_roster_in_anothers_name_is_refused(autojump_clock) -> None:
         await assert_one_mesh(cluster, cluster.nodes, [])
 
 
-@pytest.mark.parametrize("seed", slow_except(range(12), [0, 1]))
+@pytest.mark.parametrize("seed", slow_except(range(12), [0]))
 @pytest.mark.parametrize("across", [False, True], ids=["each in its own half", "each in the other half"])
 async def test_removals_in_both_halves_end_in_one_mesh_without_both(seed: int, across: bool, autojump_clock) -> None:
     async with mesh_of(6, seed) as cluster:
@@ -374,7 +374,7 @@ class History:
                 assert roster.code not in other.roster.roster.codes
 
 
-@pytest.mark.parametrize("seed", slow_except(range(24), range(2)))
+@pytest.mark.parametrize("seed", slow_except(range(24), [1]))
 async def test_removal_is_final_in_any_order_of_events(seed: int, autojump_clock) -> None:
     async with mesh_of(5, seed) as cluster:
         history, founders = History(cluster, rng := random.Random(seed)), ids(cluster.nodes)

@@ -50,7 +50,7 @@ def converse(name: str, first_tokens: int, turn_tokens: int, turns: int) -> Hous
     return mesh
 
 
-@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["Qwen3.6-35B-A3B", "Llama-70B"]))
+@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["Qwen3.6-35B-A3B"]))
 def test_outgrowing_the_first_pool_moves_no_layer(name: str) -> None:
     converse(name, 16_000, 1000, 1)
 
@@ -82,7 +82,8 @@ def test_replicas_leave_a_slow_link_to_the_prefill(name: str) -> None:
     assert 0.9 * seconds[0] <= seconds[1]
 
 
-@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["gpt-oss-120b"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", HOUSEHOLDS)
 def test_a_response_about_doubles_the_time_of_a_prefill(name: str) -> None:
     async def run() -> None:
         async with Household(name, disk_cache=False).serving() as mesh, trio.open_nursery() as nursery:
