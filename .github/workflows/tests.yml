@@ -14,7 +14,7 @@ jobs:
   linux:
     name: Linux, static checks and all tests
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
