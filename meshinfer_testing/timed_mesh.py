@@ -125,11 +125,11 @@ class TimedMesh(Cluster):
     async def serving(self) -> AsyncGenerator[Self]:
         """A first request has loaded the model, and standbys are loaded.
 
-        Up to four nodes have measured all their links before that. More would take minutes on slow Wi-Fi.
+        A mesh of up to four nodes measures all its links first. A larger one would need minutes on slow Wi-Fi.
         """
         async with self.running(len(self.laptops)):
             await trio.sleep(10)
-            if len(self.laptops) <= 4 and not self._are_links_measured():
+            if len(self.laptops) <= 4:
                 await self.until(self._are_links_measured, 60)
             await self.respond(self.text(8), 2)
             await trio.sleep(15)

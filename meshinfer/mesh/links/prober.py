@@ -153,7 +153,7 @@ class LinkProber:
                         now = trio.current_time()
                         if now >= own_dormancy().woke_at + _WAKE_SECONDS or self._states.keys() != {*self._members()}:
                             self._update(nursery, now)
-                        # A sample that disagrees is repeated soon, also on a dormant node: the link may have changed.
+                        # A sample far from the estimate may mean a changed link, so even a dormant node probes again soon.
                         is_in_doubt = any(state.current.in_doubt for state in self._states.values())
                         with move_on_at_tick(LOOK_SECONDS, DOUBT_SECONDS if is_in_doubt else _DORMANT_SECONDS):
                             await self._probe_ended.wait()

@@ -184,7 +184,7 @@ class SlowPlacements:
             return None
         if not instance.sessions and watched.quiet_since is None:
             watched.quiet_since = now
-            self._this_node.dormancy.note_activity()  # on a dormant mesh, the link's estimates would settle slowly
+            self._this_node.dormancy.note_activity()  # link estimates would settle slowly on a dormant mesh
         quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
         speeds = [(card.speeds, card.devices, card.slowdown) for card in own] if instance.sessions else []
