@@ -17,7 +17,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
-from tests.e2e.mesh import FRANCE, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask
+from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -67,6 +67,8 @@ class OneOldNode(OneMachine):
     release = LAST_RELEASE
     join_code = ""
     """For n1, in place of the group's."""
+    rounds_alike = False
+    """Whether the other nodes also do without kernels. Whole texts are then comparable, at over twice the CPU time."""
 
     def _furnish(self, name: str) -> None:
         if name == "n1":
@@ -76,8 +78,10 @@ class OneOldNode(OneMachine):
     def prefix(self, name: str) -> tuple[str, ...]:
         path = f"PYTHONPATH={self.directory / 'release'}:{os.environ['PYTHONPATH']}"
         code = [f"{JOIN_CODE_VARIABLE}={self.join_code}"] if self.join_code else []
-        variables = ("PYTHONSAFEPATH=1", "MESHINFER_KERNELS=off", path, *code)
-        return ("env", "-u", "PYTHONDONTWRITEBYTECODE", *variables) if name == "n1" else ()
+        without_kernels = ("env", "-u", "PYTHONDONTWRITEBYTECODE", "MESHINFER_KERNELS=off")
+        if name == "n1":
+            return (*without_kernels, "PYTHONSAFEPATH=1", path, *code)
+        return without_kernels if self.rounds_alike else ()
 
 
 def stages(group: AgentGroup[OneOldNode]) -> list[str]:
@@ -87,12 +91,18 @@ def stages(group: AgentGroup[OneOldNode]) -> list[str]:
 
 @pytest.mark.ci
 @pytest.mark.posix("it starts the old node with env")
-@pytest.mark.parametrize("release", [LAST_RELEASE, pytest.param(WITHOUT_ROSTER, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("release", "rounds_alike"),
+    [
+        (LAST_RELEASE, False),
+        *(pytest.param(release, True, marks=pytest.mark.slow) for release in (LAST_RELEASE, WITHOUT_ROSTER)),
+    ],
+)
 def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
-    model_store: Path, release: str
+    model_store: Path, release: str, rounds_alike: bool
 ) -> None:
     with agent_group(OneOldNode, model_store, 0) as group:
-        group.machines.release = release
+        group.machines.release, group.machines.rounds_alike = release, rounds_alike
         group.options = ()  # the release lacks newer settings
         new, old = group.start("n0"), group.start("n1")
         group.wait_settled()
@@ -107,8 +117,9 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
         running = RunningAnswer(new.url, STORY, 48)
         assert running.started.wait(120), "no first tokens"
         group.kill("n1")
-        answer = running.answer()  # the two nodes round differently, so near ties may fall either way
-        assert answer[:STORY_TIE_AT] == story[:STORY_TIE_AT]
+        answer = running.answer()
+        end = None if rounds_alike and IS_EXACT else STORY_TIE_AT  # otherwise near ties may fall either way
+        assert answer[:end] == story[:end]
         assert len(answer) > 0.7 * len(story)
         assert set(stages(group)) == {new.node_id}
 
