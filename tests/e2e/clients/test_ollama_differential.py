@@ -105,10 +105,8 @@ def _create(way: str, lines: list[str], sides: tuple[Side, Side], name: str, oll
         assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize(
-    ("seed", "models", "requests"),
-    [pytest.param(1, len(WAYS), 15, marks=pytest.mark.ci), pytest.param(2, 60, 25, marks=pytest.mark.slow)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "models", "requests"), [(1, len(WAYS), 15), (2, 60, 25)])
 @pytest.mark.timeout(1800)
 def test_modelfiles_and_requests_mean_what_they_mean_in_ollama(
     ollama: RealOllama, mesh: LocalMesh, seed: int, models: int, requests: int

@@ -66,6 +66,7 @@ def test_a_stage_of_each_engine_answers_together(
     assert engines(group) == list(order)
 
 
+@pytest.mark.slow
 def test_three_stages_give_the_text_of_llama_cpp_also_if_one_is_killed(
     group: AgentGroup[OneMachine], alone: dict[str, str]
 ):

@@ -14,11 +14,10 @@ from meshinfer.models.store import ModelStore
 from tests.e2e.mesh import SETTLE_SECONDS, local_mesh, wait_until
 from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
 
-pytestmark = pytest.mark.ci
-
 LAYERS = {"alpha": 3, "beta": 2}
 
 
+@pytest.mark.slow
 def test_every_node_shows_the_drafts_that_bench_measures(tmp_path: Path) -> None:
     source = add_tokenizer(write_checkpoint(tmp_path / "tiny", "qwen3_5", predicts=True))
     pull(str(source), ModelStore(tmp_path / "store"), lambda _: None, "tiny")

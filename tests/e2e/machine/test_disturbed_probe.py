@@ -17,12 +17,11 @@ from meshinfer.system.agent_process import ending, start
 from meshinfer.wire.speed_probe import LayerShape
 from tests.e2e.mesh import wait_until
 
-pytestmark = pytest.mark.ci
-
 SPIN = "import time\nend = time.monotonic() + 300\nwhile time.monotonic() < end: pass"
 """It ends by itself if the test is killed."""
 
 
+@pytest.mark.slow
 def test_a_probe_beside_busy_programs_is_disturbed_and_stays_due(tmp_path: Path) -> None:
     with_probes = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     speeds = tmp_path / "speed.json"

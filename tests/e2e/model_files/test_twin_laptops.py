@@ -15,12 +15,11 @@ from tests.e2e.mesh import HTTP, SETTLE_SECONDS, get, local_mesh, wait_until
 from tests.engine.mlx.every_model import write_weights
 from tests.models.hub_kit import forget_hub_settings, use_hub
 
-pytestmark = pytest.mark.ci
-
 MODEL, HOMES = "owner/tiny", ("first", "second")
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_they_are_told_apart_and_download_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_weights(files := write_tiny_text(tmp_path / "repository"), "llama", vocab_size=272)
     forget_hub_settings(monkeypatch, tmp_path)

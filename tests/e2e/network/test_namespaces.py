@@ -134,7 +134,7 @@ def inside(namespace: str) -> tuple[str, ...]:
     return ("ip", "netns", "exec", namespace)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_connected_machines_find_each_other_and_serve(machines: tuple[Machine, Machine]) -> None:
     for machine in machines:
         address_of(machine)

@@ -178,7 +178,7 @@ def test_gaps_without_spare_memory_keep_the_promises(name: str) -> None:
 
 
 ON_DISK = {scenario.name.removeprefix("experts on disk: "): scenario for scenario in disk_scenarios()}
-USUAL_ON_DISK = ["stop middle for 50 s", "kill last, and all disks are full"]
+USUAL_ON_DISK = ["kill last, and all disks are full"]
 
 
 @pytest.mark.parametrize("name", slow_except(list(ON_DISK), USUAL_ON_DISK))

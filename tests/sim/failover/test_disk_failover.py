@@ -275,6 +275,7 @@ async def test_a_user_can_load_a_model_with_experts_on_the_disk(autojump_clock: 
         assert placement(cluster) == chosen
 
 
+@pytest.mark.slow
 async def test_a_return_that_keeps_failing_is_tried_less_and_less(autojump_clock: MockClock) -> None:
     async with room(model=MIXTURE) as cluster:
         origin, lender = cluster.nodes

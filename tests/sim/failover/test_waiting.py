@@ -263,6 +263,7 @@ async def test_a_repair_that_replaces_loaded_layers_waits_for_its_predicted_time
         assert (response.is_right, response.waits_for) == (True, {"node1"})
 
 
+@pytest.mark.slow
 async def test_another_model_is_evicted_only_for_a_long_gap(autojump_clock: MockClock) -> None:
     async with room(3, others=[OTHER]) as cluster:
         own, evictions = cluster.nodes[0], list[bool]()
