@@ -150,7 +150,8 @@ def test_threads_read_whole_blocks_while_others_evict(store: BlockStore, directo
 
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(work, range(12)))
-    # A writer evicts before it writes. That room stays free if another thread stores its block, or evicts its parent.
+    # A writer evicts one block before it writes its own. The space stays free if another thread stores the same block
+    # first, or evicts that block's parent.
     assert len(block_files(directory)) == store.size_bytes // BLOCK_BYTES in (9, 10)
 
 

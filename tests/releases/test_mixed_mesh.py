@@ -17,7 +17,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
-from tests.e2e.mesh import FRANCE, IS_EXACT, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask
+from tests.e2e.mesh import FRANCE, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask, assert_same_text
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -68,7 +68,7 @@ class OneOldNode(OneMachine):
     join_code = ""
     """For n1, in place of the group's."""
     rounds_alike = False
-    """Whether the other nodes also do without kernels. Whole texts are then comparable, at over twice the CPU time."""
+    """Whether all nodes run without CPU kernels. Their texts are then equal, but the CPU time more than doubles."""
 
     def _furnish(self, name: str) -> None:
         if name == "n1":
@@ -118,8 +118,10 @@ def test_both_versions_split_a_model_in_either_order_and_the_new_one_takes_over(
         assert running.started.wait(120), "no first tokens"
         group.kill("n1")
         answer = running.answer()
-        end = None if rounds_alike and IS_EXACT else STORY_TIE_AT  # otherwise near ties may fall either way
-        assert answer[:end] == story[:end]
+        if rounds_alike:
+            assert_same_text(answer, story, tie_at=STORY_TIE_AT)
+        else:  # the two nodes round differently, so near ties may fall either way
+            assert answer[:STORY_TIE_AT] == story[:STORY_TIE_AT]
         assert len(answer) > 0.7 * len(story)
         assert set(stages(group)) == {new.node_id}
 

@@ -51,7 +51,8 @@ def test_a_format_and_its_conversation_outlive_one_laptop_after_another(model_st
         following = last.responses.create(
             model=MODEL, input="Thanks.", previous_response_id=response_id, max_output_tokens=1
         )
-        # The first response's usage is no lower bound: sampled text may have fewer tokens when it is tokenized again.
+        # Compare with the same conversation sent in full. The first response's token count would not do, because
+        # sampled text can have fewer tokens when it is tokenized again.
         turns = (("user", QUESTION["input"]), ("assistant", text), ("user", "Thanks."))
         explicit = last.responses.create(
             model=MODEL, input=[{"role": role, "content": content} for role, content in turns], max_output_tokens=1
