@@ -222,9 +222,11 @@ async def test_a_cut_off_deputy_without_readers_does_not_cancel_the_response(aut
         await load(cluster, cluster.model, (0, 1))
         origin, deputy = cluster.nodes[0], cluster.nodes[2]
         copy = start(origin, cluster.request(PROMPT, 1000, SEED, 0))
-        (await requests_of(deputy).find(copy.request_id, "")).header = replace(copy.header, unread_seconds=1.0)
+        held = await requests_of(deputy).find(copy.request_id, "")
+        held.header = replace(copy.header, unread_seconds=1.0)
         cluster.network.cut({deputy.node_id}, {node.node_id for node in cluster.nodes[:2]})
-        await cluster.until(lambda: requests_of(deputy).store.get(copy.request_id).is_ended)
+        await cluster.until(lambda: held.is_ended)
+        held.header = copy.header  # any of the three may be the origin after the partition
         cluster.network.heal()
         await cluster.until(lambda: copy.is_ended, 120)
         assert copy.journal.outcome == "complete"
