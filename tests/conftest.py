@@ -1,4 +1,4 @@
-"""Settings for all tests: repeatable sampling, no deadline per hypothesis example, cheap garbage collections, their order."""
+"""Settings for all tests: repeatable seeds, no deadline per hypothesis example, cheap garbage collections, their order."""
 
 import ctypes
 import gc
@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 
 from meshinfer.api import inference
+from meshinfer.testing.witness import replays
 from meshinfer.transport.vendored import find_libp2p
 from tests import FULL_EXAMPLES
 from tests.reporting import PLATFORM_SKIP
@@ -94,6 +95,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: (starts[item.path], item.path))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def schedule_seed() -> int:
+    """The seed of trio's scheduler, which follows PYTHONHASHSEED. Real agents must not inherit that variable.
+
+    Users' agents each have their own hash seed, so a shared one would hide a result that depends on the order of a set.
+    """
+    seed = os.environ.pop("PYTHONHASHSEED", "")
+    return int(seed) if seed.isdigit() else 0
+
+
 @pytest.fixture(scope="module", autouse=True)
 def cheap_collections() -> None:
     """Exclude what earlier files have left from garbage collection, because the engine's tests collect after every test."""
@@ -102,8 +113,9 @@ def cheap_collections() -> None:
 
 
 @pytest.fixture(autouse=True)
-def repeatable_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests without a seed get the same seeds in every run. A random text may hold a marker or a stop string."""
+def repeatable_seeds(monkeypatch: pytest.MonkeyPatch, schedule_seed: int) -> None:
+    """Seed trio's scheduler, and requests without a seed. A random text may hold a marker or a stop string."""
+    replays(schedule_seed)
     monkeypatch.setattr(
         inference, "Generation", partial(inference.Generation, random_bits=random.Random(0).getrandbits)
     )
