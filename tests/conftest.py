@@ -97,7 +97,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="session", autouse=True)
 def schedule_seed() -> int:
-    """The seed of trio's scheduler, which follows PYTHONHASHSEED. Real agents must not inherit that variable.
+    """The seed of trio's scheduler, taken from PYTHONHASHSEED. The variable is removed, so that no agent inherits it.
 
     Users' agents each have their own hash seed, so a shared one would hide a result that depends on the order of a set.
     """
