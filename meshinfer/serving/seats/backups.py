@@ -27,6 +27,7 @@ from meshinfer.planning.failover.repair import taken_over, with_warm_seats
 from meshinfer.planning.failover.replicas import backup_node, can_repair, uses_blocks
 from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.shared_prefill import HEADROOM
+from meshinfer.serving.dormancy import wake_node
 from meshinfer.serving.instances import Instance, is_copy_of
 from meshinfer.serving.seats.held_seat import WARM_SECONDS, SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger
@@ -147,6 +148,7 @@ class Backups:
         self._ledger = ledger
         self._perform = perform
         self._backups: dict[SeatKey, Backup] = {}
+        self._back_offs_end_at: set[float] = set()
         self._deciding = trio.Lock()
         self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
@@ -159,7 +161,7 @@ class Backups:
             nursery.start_soon(self._give_way)
             while True:
                 self.announce()
-                await sleep_to_tick(LOOK_SECONDS)
+                await self._sleep()
                 await self._follow_battery()
                 async with self._deciding:
                     await self._follow_view()
@@ -198,6 +200,15 @@ class Backups:
             if self._has_files(backup):
                 await self._start(key, backup)
             return backup.has_started
+
+    async def _sleep(self) -> None:
+        """Sleep until the next tick. The end of a back-off wakes this node, so its standby is planned on fresh figures."""
+        wake_at = min(self._back_offs_end_at, default=math.inf)
+        await sleep_to_tick(LOOK_SECONDS, deadline=wake_at)
+        if trio.current_time() >= wake_at:
+            self._back_offs_end_at.remove(wake_at)
+            if self._backups:
+                await wake_node(self._this_node)
 
     async def _give_way(self) -> None:
         """Stop standbys as soon as this node's usable memory becomes too small for them."""
@@ -260,6 +271,7 @@ class Backups:
                 backup.has_started, backup.not_before = False, now + SETTLE_SECONDS
             elif backup.has_started and key not in standbys:
                 backup.back_off(now)
+                self._back_offs_end_at.add(backup.not_before)
         for key, backup in self._backups.items():
             if self._may_start(key, backup, now):
                 backup.not_before = now + NO_ROOM_SECONDS

@@ -123,6 +123,7 @@ class SeatService:
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
         self._announcements = SeatAnnouncements()
+        self._standby_count = 0
         self.on_deletion: Callable[[Deletion], None] | None = None
         """Called whenever an instance is deleted, even if it has no seats on this node."""
         for method, handler in (
@@ -332,6 +333,9 @@ class SeatService:
     # --- this node's card -----------------------------------------------------------------------
 
     def _changed(self) -> None:
+        before, self._standby_count = self._standby_count, len(self._ledger.standbys())
+        if self._standby_count < before:  # a dormant node's card would list the lost standby until its next poll
+            self._this_node.dormancy.note_activity()
         self._announce()
         self._deadline_changed.set()
 

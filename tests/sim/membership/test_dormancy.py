@@ -20,6 +20,7 @@ from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_driver import MembershipDriver
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.machine.usable_memory import UsableMemory
+from meshinfer.serving.seats.backups import BACK_OFF_SECONDS
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
@@ -153,6 +154,23 @@ async def test_a_standby_outlasts_the_loss_of_its_model_in_a_dormant_mesh(autoju
         cluster.kill(holder)
         await trio.sleep(5)
         assert cluster.fabric.standbys_of(backup.node_id)
+
+
+async def test_a_dormant_mesh_learns_of_a_crashed_standby_and_restarts_it_on_time(autojump_clock: MockClock) -> None:
+    async with room(2, on=(0,), memory_bytes=200 * MIB, settings=SOON) as cluster:
+        holder, backup = cluster.nodes
+
+        def is_listed() -> bool:
+            card = holder.serving.this_node.mesh.topology().by_id[backup.node_id]
+            return any(each.is_loaded for each in card.backups or ())
+
+        await cluster.until(is_listed)
+        await become_dormant(cluster)
+        cluster.fabric.standbys_of(backup.node_id)[0].die("killed")
+        await cluster.until(lambda: not is_listed(), 3)
+        await become_dormant(cluster)
+        await cluster.until(is_listed, BACK_OFF_SECONDS)
+        await become_dormant(cluster)
 
 
 async def test_a_lost_announcement_only_delays_the_wake(
