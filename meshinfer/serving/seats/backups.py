@@ -148,7 +148,8 @@ class Backups:
         self._ledger = ledger
         self._perform = perform
         self._backups: dict[SeatKey, Backup] = {}
-        self._back_offs_end_at: set[float] = set()
+        self._back_off_deadlines: dict[SeatKey, float] = {}
+        """When each running back-off ends. `Backup.not_before` also holds short delays, which must not wake the mesh."""
         self._deciding = trio.Lock()
         self.read_battery = this_node.read_battery
         """Returns the state of this machine's battery. It may block."""
@@ -202,13 +203,14 @@ class Backups:
             return backup.has_started
 
     async def _sleep(self) -> None:
-        """Sleep until the next tick. The end of a back-off wakes this node, so its standby is planned on fresh figures."""
-        wake_at = min(self._back_offs_end_at, default=math.inf)
+        """Sleep until the next tick or the end of a back-off. The latter wakes this node, so it reads its memory again."""
+        deadlines = {key: at for key, at in self._back_off_deadlines.items() if key in self._backups}
+        wake_at = min(deadlines.values(), default=math.inf)
         await sleep_to_tick(LOOK_SECONDS, deadline=wake_at)
-        if trio.current_time() >= wake_at:
-            self._back_offs_end_at.remove(wake_at)
-            if self._backups:
-                await wake_node(self._this_node)
+        now = trio.current_time()
+        self._back_off_deadlines = {key: at for key, at in deadlines.items() if at > now}
+        if now >= wake_at:
+            await wake_node(self._this_node)
 
     async def _give_way(self) -> None:
         """Stop standbys as soon as this node's usable memory becomes too small for them."""
@@ -271,7 +273,7 @@ class Backups:
                 backup.has_started, backup.not_before = False, now + SETTLE_SECONDS
             elif backup.has_started and key not in standbys:
                 backup.back_off(now)
-                self._back_offs_end_at.add(backup.not_before)
+                self._back_off_deadlines[key] = backup.not_before
         for key, backup in self._backups.items():
             if self._may_start(key, backup, now):
                 backup.not_before = now + NO_ROOM_SECONDS

@@ -334,7 +334,8 @@ class SeatService:
 
     def _changed(self) -> None:
         before, self._standby_count = self._standby_count, len(self._ledger.standbys())
-        if self._standby_count < before:  # a dormant node's card would list the lost standby until its next poll
+        if self._standby_count < before:
+            # Wake, so that `Backups` and `Helping` update the card now instead of at their next dormant poll.
             self._this_node.dormancy.note_activity()
         self._announce()
         self._deadline_changed.set()

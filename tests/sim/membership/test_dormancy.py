@@ -168,8 +168,10 @@ async def test_a_dormant_mesh_learns_of_a_crashed_standby_and_restarts_it_on_tim
         await become_dormant(cluster)
         cluster.fabric.standbys_of(backup.node_id)[0].die("killed")
         await cluster.until(lambda: not is_listed(), 3)
-        await become_dormant(cluster)
-        await cluster.until(is_listed, BACK_OFF_SECONDS)
+        await trio.sleep(BACK_OFF_SECONDS - 1)
+        assert is_dormant(backup)
+        assert not cluster.fabric.standbys_of(backup.node_id)
+        await cluster.until(is_listed, 10)
         await become_dormant(cluster)
 
 
