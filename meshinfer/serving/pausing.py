@@ -143,7 +143,9 @@ class Pausing:
         watch = self._node.mesh.changes()
         while self._announce() != is_paused:
             self._changed = trio.Event()
-            ends = [each for each in (self._deadline, self._removal_deadline) if each > trio.current_time()]
+            now = trio.current_time()
+            wall_deadline = now + (self.until - time.time())  # the only deadline that outlasts a restart
+            ends = [each for each in (self._deadline, self._removal_deadline, wall_deadline) if each > now]
             poll = nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS)  # for a pause that ends by wall time
             with poll, trio.move_on_at(min(ends, default=math.inf)):
                 await (watch.changed() if self._node.own_card().main_node_id else self._changed.wait())

@@ -83,6 +83,18 @@ async def test_a_pause_outlasts_a_restart_until_it_is_ended(autojump_clock) -> N
             assert node.serving.this_node.own_card().paused == is_paused
 
 
+async def test_a_timed_pause_ends_on_time_on_a_restarted_dormant_node(autojump_clock) -> None:
+    async with three_of(1) as cluster:
+        node, ends_at = cluster.nodes[0], trio.current_time() + 90
+        await node.serving.pausing.pause(90)
+        cluster.kill(node)
+        this_node = (await cluster.restart(node)).serving.this_node
+        await trio.sleep_until(ends_at - 1)
+        assert this_node.dormancy.is_dormant
+        assert this_node.own_card().paused
+        await cluster.until(lambda: not this_node.own_card().paused, 2)
+
+
 async def test_the_end_of_a_pause_does_not_stop_a_departure(autojump_clock) -> None:
     async with three_of(1) as cluster:
         (node,) = cluster.nodes
