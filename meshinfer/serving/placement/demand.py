@@ -115,6 +115,9 @@ class Demand:
                 self._queue_since = {key: self._queue_since.get(key, now) for key in crowded}
                 self._keep_alive.forget_unloaded()
                 self._planner.slots.forget_unloaded()
+                if any(map(self._planner.is_extra, own)):
+                    # An extra instance must yield its memory at once, and a dormant node notices a shortage late.
+                    self._this_node.dormancy.note_activity()
                 for instance in own:
                     if self._is_unneeded(instance):
                         tasks.start_soon(self._free, instance)

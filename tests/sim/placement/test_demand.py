@@ -56,6 +56,23 @@ def test_a_queue_gets_another_instance_that_is_freed_when_idle(monkeypatch: pyte
     simulate(cluster(), scenario, 2)
 
 
+def test_the_mesh_becomes_dormant_only_after_an_extra_instance_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demand, "EXTRA_SECONDS", 40.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        first, _ = cluster.nodes
+        await place(cluster, first, first, ONE_PLACE)
+        async with trio.open_nursery() as clients:
+            for number in range(2):
+                request = cluster.request((number,), tokens=250, workload=ONE_PLACE, deadline_seconds=300)
+                clients.start_soon(cluster.ask, first, request)
+        assert len(first.instances()) == 2
+        await cluster.until(lambda: any(node.serving.this_node.dormancy.is_dormant for node in cluster.nodes), 90)
+        assert len(first.instances()) == 1
+
+    simulate(cluster(dormant_after_seconds=8.0), scenario, 2)
+
+
 def test_a_chat_goes_on_where_it_was_read() -> None:
     async def scenario(cluster: Cluster) -> None:
         first, second = cluster.nodes
