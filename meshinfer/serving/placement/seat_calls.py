@@ -67,9 +67,19 @@ class SeatCalls:
         self._seats = seats
 
     async def lease_all(
-        self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, seats: Sequence[int] = ()
+        self,
+        instance_id: InstanceId,
+        epoch: int,
+        candidate: Plan,
+        begun_epoch: int,
+        seats: Sequence[int] = (),
+        *,
+        in_order: bool = False,
     ) -> tuple[int, Tried]:
         """Lease all seats of `candidate`, or only `seats`.
+
+        With `in_order`, the nodes are asked one after another by id, until one refuses. Two planners that do so cannot
+        each hold a lease that the other needs.
 
         Returns the highest epoch that a refusing node reported (0 if none did), and the result of the attempt.
         """
@@ -87,9 +97,16 @@ class SeatCalls:
                 if isinstance(error, SILENCE):
                     silent.add(placement.seats[index].node_id)
 
-        async with trio.open_nursery() as nursery:
-            for index in seats or range(len(placement.seats)):
-                nursery.start_soon(lease, index)
+        indices = seats or range(len(placement.seats))
+        if in_order:
+            for index in sorted(indices, key=lambda each: placement.seats[each].node_id):
+                await lease(index)
+                if not answers[index].granted:
+                    break
+        else:
+            async with trio.open_nursery() as nursery:
+                for index in indices:
+                    nursery.start_soon(lease, index)
         refused = [(index, answer) for index, answer in sorted(answers.items()) if not answer.granted]
         why = "; ".join(f"{self._this_node.called(placement.seats[index].node_id)}: {a.why}" for index, a in refused)
         newest = max((answer.newest_epoch for answer in answers.values()), default=0)
