@@ -41,6 +41,11 @@ FOUND = {
     "an idle prefill loses its channel": RunScript(
         400054, ((0, "background_response", 17690), (1, "file", 28996), (2, "disconnect", 63729), (9, "remove", 29584))
     ),
+    "a completed batch runs again": RunScript(401019, ((0, "batch", 17713), (1, "remove", 19794))),
+    "two origins have no room for each other": RunScript(
+        400203, ((0, "batch", 10592), (6.25, "bulky_batch", 18660), (9.25, "partition", 25281), (15.5, "kill", 53569))
+    ),
+    "two planners refuse each other": RunScript(401184, ((0, "long_request", 16998), (0, "short_request", 48725))),
 }
 
 

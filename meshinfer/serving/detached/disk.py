@@ -144,9 +144,12 @@ class DiskStore(CopyStore):
     def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
         key_id = update.header.client_key_id
         if not is_new:
-            return not update.parts or self.usage(sum(map(len, update.parts)), key_id).admits_copy
+            return self.takes_more(sum(map(len, update.parts)), key_id)
         shared = self.usage(0, key_id).own  # at most, such as the input of a batch
         return len(self) < MAX_COPIES and self.usage(max(0, update.size_bytes - shared), key_id).admits_copy
+
+    def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
+        return size_bytes <= 0 or self.usage(size_bytes, client_key_id).admits_copy
 
     def no_room(self, client_key_id: str = "") -> NoRoom:
         if len(self) >= MAX_COPIES:

@@ -32,7 +32,7 @@ class DurableRequests(ReplicatedRequests):
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
         """Raises PeerLost if the one request that is asked for may be at a silent node."""
         own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
-        if own and own.is_origin:
+        if own and self._ledger.is_undisputed(own):
             return await super().summaries(request)
         with trio.move_on_after(REACH_SECONDS):
             while True:

@@ -156,6 +156,11 @@ class Journal:
     # --- reading --------------------------------------------------------------------------------
 
     @property
+    def has_result(self) -> bool:
+        """Whether the request has ended without a failure. Such a version prevails over a running one."""
+        return self.is_ended and self.outcome != "failed" and self.abort is None
+
+    @property
     def is_ended(self) -> bool:
         return self.outcome is not None or self.abort is not None
 

@@ -111,6 +111,12 @@ class CopyLedger:
         live = [each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing]
         return not (live and copy.is_origin) or any(each.usable >= length for each in live)
 
+    def is_undisputed(self, copy: RequestCopy) -> bool:
+        """Whether this node is the origin, and has no sign that another version may prevail."""
+        live = (each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing)
+        is_questioned = copy.request_id in self.doubted or copy.request_id in self.incoming
+        return copy.is_origin and not is_questioned and (copy.journal.has_result or all(each.usable for each in live))
+
     def refused_copies(self) -> list[RequestCopy]:
         """The requests that have no second copy, because every laptop that could be their deputy has refused one."""
         deputies = self._deputies()
@@ -200,9 +206,12 @@ class CopyLedger:
         if copy is None:
             self._drop_incoming(header.request_id)
         is_new = not (own or copy)
-        if not self.store.takes(update, is_new=is_new) or (not is_writable and (is_new or update.parts)):
-            self._drop_incoming(header.request_id)
-            return _REFUSED
+        if own is None or own is copy:
+            has_room = self.store.takes(update, is_new=is_new)
+        else:  # only one of the two versions stays, so they do not count together
+            has_room = bool(copy) or self.store.takes_more(update.size_bytes - own.size_bytes, header.client_key_id)
+        if not has_room or (not is_writable and (is_new or update.parts)):
+            return self._refuse(peer, update, view)
         if copy is None:
             copy = RequestCopy(header, update.version, self._new_journal(header), view.wall_time, is_origin=False)
             self.incoming[header.request_id] = _, length = copy, update.length
@@ -227,15 +236,31 @@ class CopyLedger:
         self.effects.append(CopyEffect("changed", copy))
         return _ack(copy, copy.journal.usable)
 
-    def not_saved(self, update: JournalUpdate, ack: JournalAck, *, has_older: bool) -> JournalAck:
+    def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
+        """Refuse an update for lack of room. If this node runs an earlier version, only one of the two may go on."""
+        self._drop_incoming(update.header.request_id)
+        own = self.store.get(update.header.request_id)
+        if not (own and own.is_origin and own.version < update.version):
+            return _REFUSED
+        if not own.journal.is_ended:
+            own.is_origin = False
+            self.effects += CopyEffect("stop", own), CopyEffect("changed", own)
+            self.doubt(own)
+        elif own.journal.has_result and not update.is_ended:
+            self._take_over(own, update.version.epoch, view, (peer,))
+            return JournalAck("outdated")
+        return _REFUSED
+
+    def not_saved(
+        self, peer: NodeId, update: JournalUpdate, ack: JournalAck, view: CopyView, *, has_older: bool
+    ) -> JournalAck:
         """Correct the acknowledgement of an update that the storage could not save. `has_older`: it has the request."""
         request_id = update.header.request_id
         if ack.status != "held" or (has_older and not (update.data or update.parts)):
             return ack
-        self._drop_incoming(request_id)
         if (copy := self.store.get(request_id)) and not (has_older or copy.is_origin):
             self.drop(copy, is_evicted=True)
-        return _REFUSED
+        return self._refuse(peer, update, view)
 
     def _accept(self, later: RequestCopy, view: CopyView) -> RequestCopy:
         """Add a version that has arrived, or reconcile it with this node's copy. Returns the copy in the store."""
@@ -290,11 +315,14 @@ class CopyLedger:
             self.effects.append("doubts")
 
     def latest(self, summaries: Iterable[RequestSummary], privacy: CopyPrivacy) -> list[RequestSummary]:
-        """The latest summary of each request. A node that has just returned may still have deleted ones."""
+        """The summary of each request's version that will prevail, as in `reconcile`.
+
+        A node that has just returned may still have deleted requests, or a later epoch of one that has ended elsewhere.
+        """
         valid = (
             each for each in summaries if not (self.tombstones.covering(each.header) or privacy.forbids(each.header))
         )
-        ordered = sorted(valid, key=lambda each: (each.version, each.events))
+        ordered = sorted(valid, key=lambda each: (each.has_result, each.version, each.events))
         return list({each.header.request_id: each for each in ordered}.values())
 
     def nodes_to_ask(self, copy: RequestCopy) -> set[NodeId]:

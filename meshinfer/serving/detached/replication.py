@@ -265,7 +265,9 @@ class ReplicatedRequests(DetachedRequests):
             await self.save()  # which also keeps the sender from outrunning the disk
         except NoRoom:
             acks = [
-                self._ledger.not_saved(update, ack, has_older=self._storage.is_saved(update.header.request_id))
+                self._ledger.not_saved(
+                    peer, update, ack, view, has_older=self._storage.is_saved(update.header.request_id)
+                )
                 for update, ack in zip(request.updates, acks, strict=True)
             ]
             self._act()

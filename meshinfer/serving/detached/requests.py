@@ -362,8 +362,8 @@ class DetachedRequests:
             self._ask_origin(copy)
         journal, waits_for = copy.journal, copy.waiting.waits_for if copy.waiting else ""
         events = journal.events, journal.event(0), journal.event(journal.events - 1)
-        error = str(journal.abort or "")
-        return RequestSummary(copy.header, copy.version, *events, copy.is_cancelled, waits_for[:1024], error[:1024])
+        texts = waits_for[:1024], str(journal.abort or "")[:1024]
+        return RequestSummary(copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result)
 
     async def await_end(self, copy: RequestCopy, seconds: float) -> None:
         """Wait for this node's copy of a request that has ended at its origin."""

@@ -186,6 +186,11 @@ class CopyStore:
         """Whether there is room for another node's update. An ended request makes its room by eviction."""
         return not is_new or update.is_ended or self.admits(update.size_bytes, update.header.client_key_id)
 
+    def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
+        """Whether a copy that this node holds may grow by `size_bytes`."""
+        del size_bytes, client_key_id
+        return True
+
     def evictable(self, now: float) -> Iterator[RequestCopy]:
         """Yield the ended requests to remove, for as long as the store is overfull.
 

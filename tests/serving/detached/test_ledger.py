@@ -78,6 +78,23 @@ def test_a_deputy_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: s
     assert ledger_of(DiskStore(tmp_path, 100_000)).receive(NodeId("one"), update, VIEW, CopyPrivacy()).status == status
 
 
+@pytest.mark.parametrize(
+    ("size_bytes", "has_ended", "status", "is_origin"),
+    [(30_000, False, "held", True), (60_000, False, "refused", False), (60_000, True, "outdated", True)],
+)
+def test_one_of_two_origins_goes_on_without_room_for_both_versions(
+    tmp_path: Path, size_bytes: int, has_ended: bool, status: str, is_origin: bool
+):
+    ledger = ledger_of(DiskStore(tmp_path, 100_000))
+    own = ledger.open(header_of("batch", "guest"), VIEW, is_copied=True)
+    own.journal.put("results", [value_of(bytes(29_000))], is_kept=True)
+    if has_ended:
+        own.journal.end("cancelled")
+    later = JournalUpdate(own.header, JournalVersion(2, NodeId("one")), (), 0, 9, 0, b"", size_bytes=size_bytes)
+    assert (ledger.receive(NodeId("one"), later, VIEW, CopyPrivacy()).status, own.is_origin) == (status, is_origin)
+    assert (own.version > later.version) == has_ended
+
+
 def test_each_laptop_is_asked_before_a_copy_counts_as_the_only_one():
     ledger = ledger_of(CopyStore())
     copy = keep(ledger, "file", 10)
