@@ -16,6 +16,7 @@ from meshinfer.cli.commands import (
     chat,
     config,
     connect,
+    export,
     extras,
     inventory,
     join,
@@ -53,6 +54,7 @@ COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("ask", "generate", "complete", "prompt", "talk"), "run MODEL"),
     **dict.fromkeys(("download", "get", "fetch", "install", "add", "import"), "pull MODEL"),
     **dict.fromkeys(("copy", "alias", "tag", "rename", "mv"), "cp MODEL"),
+    "save": "export MODEL",
     "model": "models list",
     **dict.fromkeys(("delete", "uninstall"), "rm MODEL"),
     **dict.fromkeys(("kick", "ban", "revoke", "evict"), "remove NODE"),
@@ -77,6 +79,7 @@ MODELS: Mapping[str, str] = {
     "create": "create NAME -f Modelfile",
     **dict.fromkeys(("cp", "copy"), "cp MODEL"),
     **dict.fromkeys(("remove", "delete", "uninstall"), "models rm MODEL"),
+    "export": "export MODEL",
     "ps": "ps",
     "show": "show MODEL",
     "load": "load MODEL",
@@ -216,6 +219,7 @@ app.command("ls", hidden=True)(inventory.list_usable)
 app.command(rich_help_panel="Models")(inventory.show)
 app.command(rich_help_panel="Models")(own_models.create)
 app.command("cp", rich_help_panel="Models")(own_models.copy)
+app.command(rich_help_panel="Models")(export.export)
 app.command(hidden=True)(search.search)
 models.app.command()(search.search)
 models.app.command("rm")(models.remove_unloaded)

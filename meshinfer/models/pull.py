@@ -1,4 +1,4 @@
-"""Pulls a model from any source except peers: an alias, a hub repository, a path, or another program's store.
+"""Pulls a model from any source except peers: an alias, a hub repository, a path, an export, or another program's store.
 
 A pull of a stored model checks its source for changes:
 
@@ -16,16 +16,18 @@ therefore separate (`transfer.whole_files`).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost, UnknownModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import SMOLLM2_ID, name_for_mlx
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_jobs import Describe, describe
+from meshinfer.models.exports import ExportedModel, import_model, is_export, read_export
 from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.filenames import MTP_HEAD, PROJECTOR, is_gguf_weights
 from meshinfer.models.formats.own_code import code_files, is_trusted
@@ -47,7 +49,7 @@ from meshinfer.models.sources.followed import followed_source, snapshot_of, sour
 from meshinfer.models.sources.gguf import convert_again
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
-from meshinfer.system.file_names import is_absolute, is_network_path
+from meshinfer.system.file_names import is_absolute, is_network_path, typed_path
 from meshinfer.system.files import is_readable, sizes_below
 from meshinfer.wire.messages import ModelInfo
 
@@ -99,6 +101,15 @@ def pull(
         Stopped: `should_stop` returned True.
     """
     watch = ProgressObserver(progress, should_stop)
+    if local and (export := export_at(what)):
+        info = import_model(export, store, watch, parse_model_id(as_id) if as_id else None, trust_code=trust_code)
+        store.claim(info.card.model_id, watch)
+        try:
+            if export.draft:
+                import_model(read_export(export.draft), store, watch)
+        except MeshinferError as error:
+            notify(f"{info.card.model_id} is stored without its draft model: {error}")
+        return info
     model_id, origin = choice.locate(what, store, as_id, local=local)
     if origin not in ("", model_id) and (renamed := store.renamed(model_id)):
         model_id = renamed.info.card.model_id
@@ -119,6 +130,16 @@ def pull(
     if check_for_update:
         store.claim(model_id, watch)
     return info
+
+
+def export_at(what: str) -> ExportedModel | None:
+    """The export that `what` names by its folder or by one of its files. Raises as `read_export`."""
+    if not is_path(what):
+        return None
+    path = Path(typed_path(what)).expanduser().absolute()
+    folder = path.parent if os.path.isfile(path) else path  # noqa: PTH113 - never raises
+    export = read_export(folder) if is_export(folder) else None
+    return export if export and (folder == path or export.has_file(path.name)) else None
 
 
 def follow(

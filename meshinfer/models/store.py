@@ -255,13 +255,8 @@ class ModelStore:
             CorruptModel: a file is damaged. It is deleted, so that the next pull fetches it again.
             BadInput: the model cannot run here.
         """
-        model_id, destination = staging.model_id, self._place(staging.model_id)
-        if destination.exists() and not staging.replaces:
-            raise Refused(
-                f"{destination} is in the way of {model_id}",
-                expected="no such directory",
-                do=f"`meshinfer models rm {model_id}`, or delete it by hand",
-            )
+        model_id = staging.model_id
+        self._free_place(staging)  # before the files are read
         files = staging.finish(promised, watch, as_listed=as_listed)
         repository = staging.source.removeprefix("hub ") if staging.source.startswith("hub ") else ""
         pulled = (
@@ -280,14 +275,30 @@ class ModelStore:
         version = GGUF_FORMAT if has_gguf(info) else FORMAT
         manifest = Manifest(version, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
         write_index(staging.files, info.files, watch)
+        self.adopt(staging, manifest, watch)
+        return info
+
+    def adopt(self, staging: PartialModel, manifest: Manifest, watch: ProgressObserver) -> None:
+        """Move a model to its place. Its files are verified already, and `manifest` describes them."""
         with suppress(OSError):
             # Touch tokenizer.json, so that agents reload the tokenizer and templates.
             os.utime(staging.files / TOKENIZER)
         (staging.files / MANIFEST).write_bytes(encode_manifest(manifest))
-        watch(f"storing {model_id}", manifest.size_bytes, manifest.size_bytes, "storing")
-        publish_directory(staging.files, destination, staging.root / _REPLACED if staging.replaces else None)
+        watch(f"storing {staging.model_id}", manifest.size_bytes, manifest.size_bytes, "storing")
+        publish_directory(
+            staging.files, self._free_place(staging), staging.root / _REPLACED if staging.replaces else None
+        )
         staging.discard()
-        return info
+
+    def _free_place(self, staging: PartialModel) -> Path:
+        """The directory for a new model. Raises Refused if it exists, and the model is not to replace it."""
+        if (destination := self._place(staging.model_id)).exists() and not staging.replaces:
+            raise Refused(
+                f"{destination} is in the way of {staging.model_id}",
+                expected="no such directory",
+                do=f"`meshinfer models rm {staging.model_id}`, or delete it by hand",
+            )
+        return destination
 
     def confirm(self, model_id: ModelId, provenance: Provenance) -> ModelInfo:
         """Record that a stored model is intact and the same as its source. The caller holds the lock of `making`."""

@@ -236,7 +236,7 @@ def pull_model(
             metavar="WHAT",
             autocompletion=known_models,
             help="A name from `meshinfer models list`, a repository of the hub (`owner/name` or its address; `owner/name:Q8_0` "
-            "selects a GGUF quantisation), an mlx-lm directory, a GGUF file, a LoRA adapter, or a manifest or blob of Ollama. "
+            "selects a GGUF quantisation), an mlx-lm directory, a GGUF file, an export, a LoRA adapter, or a manifest or blob of Ollama. "
             "A name from the list gets the form that the mesh runs fastest; `NAME:mlx` and `NAME:gguf` choose one.",
         ),
     ],

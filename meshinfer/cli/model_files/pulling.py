@@ -45,14 +45,16 @@ def get_model(
     must_fit: bool = False,
 ) -> ModelInfo:
     """Pull a model with a progress bar, and wait until the home's agent lists it. See `models.pull.pull`."""
+    from meshinfer.cli.model_files.exporting import restore_names
     from meshinfer.models.catalogue import forms_named, parse_model_name
     from meshinfer.models.companions import missing_companion, pulling_beside
-    from meshinfer.models.pull import pull
+    from meshinfer.models.pull import export_at, pull
     from meshinfer.system.hardware.power import blocking_sleep_assertion
 
     make_home(home)  # create the home with private permissions; the store would make it world-readable
     store, notes = store_of(home), list[str]()
     _show_licence(what, store)
+    export = export_at(what)
 
     def store_model() -> ModelInfo:
         with blocking_sleep_assertion() if settings_of(home).stay_awake else nullcontext(), bars() as show:
@@ -77,6 +79,8 @@ def get_model(
     except KeyboardInterrupt:
         err.print("Stopped. The same command continues it.", end="")
         raise
+    if export:
+        notes += restore_names(export, info.card.model_id, home, api_key)
     for note in notes:
         err.print(printable(note), markup=False, soft_wrap=True)
     name = info.card.model_id
