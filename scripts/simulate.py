@@ -11,8 +11,8 @@ import gc
 import logging
 import os
 import random
+import signal
 import sys
-import threading
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from itertools import combinations
@@ -24,17 +24,21 @@ LIVELOCK_SECONDS = 120
 
 
 def play_seed(seed: int) -> RunResult:
-    """A loop that never awaits stops the virtual clock, so only a real timer can report it."""
+    """A loop that never awaits stops the virtual clock, so only a real timer can report it.
 
-    def report_livelock() -> None:
+    The timer counts processor time, so that a busy machine causes no report.
+    """
+
+    def report_livelock(*_: object) -> None:
         print(f"seed {seed}: no end after {LIVELOCK_SECONDS} s", flush=True)
         faulthandler.dump_traceback()
 
-    (watchdog := threading.Timer(LIVELOCK_SECONDS, report_livelock)).start()
+    signal.signal(signal.SIGVTALRM, report_livelock)
+    signal.setitimer(signal.ITIMER_VIRTUAL, LIVELOCK_SECONDS)
     try:
         return play(RunScript.drawn(seed))
     finally:
-        watchdog.cancel()
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
 def prepare_process() -> None:
