@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -144,8 +144,13 @@ def adopting_orphans() -> Generator[None]:
 
 
 @contextmanager
-def wine_session(environment: WineEnvironment, scratch: Path | None = None) -> Generator[WineSession]:
-    """Boot a Windows, with its prefix in `scratch`. At the end all descendants of this process are killed."""
+def wine_session(
+    environment: WineEnvironment, scratch: Path | None = None, launcher: Sequence[str] = ()
+) -> Generator[WineSession]:
+    """Boot a Windows, with its prefix in `scratch`. At the end all descendants of this process are killed.
+
+    `launcher` comes before the commands that start Wine's server, such as one that enters a network namespace.
+    """
     take_short_slices()  # most calls of Windows wake Wine's server, which on busy cores would wait for a whole slice
     with tempfile.TemporaryDirectory(prefix="meshinfer-wine-", dir=scratch) as directory, adopting_orphans():
         prefix = Path(directory, "prefix")
@@ -157,9 +162,9 @@ def wine_session(environment: WineEnvironment, scratch: Path | None = None) -> G
             subprocess.Popen, env=variables, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True
         )
         for command in (("wineserver", "--persistent"), ("wine", "cmd", "/c", "exit")):
-            if code := start(command).wait():
+            if code := start((*launcher, *command)).wait():
                 raise subprocess.CalledProcessError(code, command)
-        start(("wine", "notepad"))  # so would the desktop, which lives as long as a window
+        start((*launcher, "wine", "notepad"))  # so would the desktop, which lives as long as a window
         yield WineSession(environment, variables)
 
 

@@ -9,28 +9,26 @@ from __future__ import annotations
 
 import argparse
 import platform
-import re
 import shutil
 import subprocess
 import sys
 import tempfile
-import zipfile
 from importlib import metadata
 from pathlib import Path
 
 import meshinfer
+from meshinfer.engine.cross_build import compile_with_mlx_wheel, too_new
 from meshinfer.engine.kernels.build import LEVELS, X86_LEVELS, CannotBuild
 from meshinfer.engine.llama.cpu.build import compile_level
-from meshinfer.engine.mlx.cpu.build import Target, compile_library
+from meshinfer.engine.mlx.cpu.build import Target
+from meshinfer.system.native.kernel_compiler import CROSS_COMPILERS, compiler_for
 from meshinfer.system.native.llama_kernels import library_name
 
 ROOT = Path(__file__).parents[1]
 KERNELS = ROOT / "build" / "kernels"
 """build_hook.py takes them from here, with a folder for each engine."""
-_WINDOWS, _MINGW = "win_amd64", "x86_64-w64-mingw32-g++-posix"
+_WINDOWS = "win_amd64"
 SYSTEM = "manylinux_2_35"
-NEWEST = {b"GLIBC_2": 35, b"GLIBCXX_3.4": 30}
-"""What systems of that tag have at least, such as Ubuntu 22.04. MLX's own wheel needs them too."""
 
 
 def main() -> None:
@@ -59,53 +57,46 @@ def main() -> None:
 
 
 def _compile_kernels(processor: str) -> None:
-    compiler = "g++" if processor == platform.machine() else f"{processor}-linux-gnu-g++"
-    if shutil.which(compiler) is None:
-        sys.exit(f"{compiler} is missing")
+    compiler = _compiler(processor, ".so")
     with tempfile.TemporaryDirectory() as scratch:
         mlx = _fetch_mlx(processor, Path(scratch))
         for level in LEVELS[processor]:
-            target = Target(level, mlx)
             print(f"compiling CPU kernels for {level} …", flush=True)
-            libraries = {"mlx": Path(scratch, target.compiled.name), "llama": Path(scratch, library_name(level, ".so"))}
-            compile_library(compiler, target, libraries["mlx"])
+            libraries = {
+                "mlx": Path(scratch, Target(level, mlx).compiled.name),
+                "llama": Path(scratch, library_name(level, ".so")),
+            }
+            compile_with_mlx_wheel(level, mlx, compiler, libraries["mlx"])
             compile_level(level, compiler, libraries["llama"])
             for engine, library in libraries.items():
-                _refuse_newer_systems(library)
+                if needed := too_new(library.read_bytes()):
+                    sys.exit(
+                        f"The kernels need {needed}, which {SYSTEM} lacks. Run this on an older system, such as Debian 12."
+                    )
                 shutil.move(library, KERNELS / engine)
 
 
 def _compile_for_windows() -> None:
-    if shutil.which(_MINGW) is None:
-        sys.exit(f"{_MINGW} is missing")
+    compiler = _compiler("x86_64", ".dll")
     with tempfile.TemporaryDirectory() as scratch:
         for level in X86_LEVELS:
             print(f"compiling CPU kernels for {level} …", flush=True)
-            compile_level(level, _MINGW, library := Path(scratch, library_name(level, ".dll")))
+            compile_level(level, compiler, library := Path(scratch, library_name(level, ".dll")))
             shutil.move(library, KERNELS / "llama")
 
 
+def _compiler(processor: str, suffix: str) -> str:
+    return compiler_for(processor, suffix) or sys.exit(f"{CROSS_COMPILERS[processor, suffix][0]} is missing")
+
+
 def _fetch_mlx(processor: str, scratch: Path) -> Path:
-    """The headers and the library with which the kernels are linked."""
+    """The wheel with the headers and the library with which the kernels are linked."""
     wanted = f"mlx-cpu=={metadata.version('mlx')}"
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps"]
     subprocess.run(
         [*pip, "--only-binary", ":all:", "--platform", f"{SYSTEM}_{processor}", "--dest", scratch, wanted], check=True
     )
-    with zipfile.ZipFile(next(scratch.glob("*.whl"))) as wheel:
-        wheel.extractall(scratch)
-    return scratch / "mlx"
-
-
-def _refuse_newer_systems(library: Path) -> None:
-    content = library.read_bytes()
-    for name, newest in NEWEST.items():
-        needed = max(map(int, re.findall(re.escape(name) + rb"\.(\d+)", content)), default=0)
-        if needed > newest:
-            sys.exit(
-                f"The kernels need {name.decode()}.{needed}, and {SYSTEM} systems have {newest}. "
-                "Run this on an older system, such as Debian 12."
-            )
+    return next(scratch.glob("*.whl"))
 
 
 if __name__ == "__main__":

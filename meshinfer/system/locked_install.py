@@ -90,6 +90,12 @@ def _with_uv(project: list[str], lock: Path, options: Any) -> bool:
     return all(subprocess.call([*_UV, "--no-deps", *shared, *step], env=variables, stdout=2) == 0 for step in steps)
 
 
+def uv_environment() -> dict[str, str]:
+    """This process's environment, with pip's settings for uv if pip is installed."""
+    options = _pip_options()
+    return _uv_variables(options) if options else {"UV_SYSTEM_CERTS": "1", **os.environ}
+
+
 def _uv_variables(options: Any) -> dict[str, str]:
     """Build an environment that passes pip's settings to uv.
 

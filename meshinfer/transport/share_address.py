@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING
 
 from meshinfer.system.programs import Shell, user_shell
@@ -11,6 +12,8 @@ if TYPE_CHECKING:
 
 SHARE_PORT = 8000
 """The default port of `meshinfer share`, chosen to be easy to type on the other laptop."""
+_DIGEST_DIGITS = 24
+"""The part of a SHA-256 that the user types. Finding another script with the same 96 bits is infeasible."""
 
 
 def share_path(code: JoinCode) -> str:
@@ -32,3 +35,17 @@ def install_command(address: str, shell: Shell | None = None) -> str:
     if (shell or user_shell()) == "powershell":
         return f"irm {quote}http://{address.removeprefix('http://')}{quote} | iex"
     return f"curl -fsS {quote}{address}{quote} | sh"
+
+
+def checking_command(address: str, system: str, script: bytes) -> str:
+    """The line for a system of a kit, which runs what it gets from `address` only if that is `script`."""
+    quoted = f"'{address}'" if "[" in address else address
+    if system == "windows":
+        digest = hashlib.sha256(script).hexdigest()[:_DIGEST_DIGITS]
+        hashed = "(Get-FileHash -InputStream ([IO.MemoryStream][byte[]][char[]]$s)).Hash"
+        return f"$s=irm 'http://{address}'; if({hashed} -like '{digest}*'){{iex $s}}else{{throw 'Wrong digest'}}"
+    digest = hashlib.sha256(script.rstrip(b"\n")).hexdigest()[:_DIGEST_DIGITS]  # $(…) drops the last line feed
+    # A Mac has curl and shasum. Linux has sha256sum, and curl or wget.
+    fetch = f"s=$(curl -fsS {quoted})" if system == "macos" else f"u={quoted}; s=$(wget -qO- $u || curl -fsS $u)"
+    hashed = f'printf %s "$s" | {"shasum -a256" if system == "macos" else "sha256sum"}'
+    return f'{fetch}; case $({hashed}) in {digest}*) sh -c "$s";; *) echo Wrong digest; false; esac'

@@ -10,8 +10,8 @@ import re
 import shutil
 import sys
 import zipfile
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urldefrag, urljoin
@@ -20,7 +20,7 @@ import filelock
 import httpx
 import msgspec
 import psutil
-from packaging.tags import sys_tags
+from packaging.tags import Tag, sys_tags
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
 from meshinfer.base.display import without_login
@@ -79,7 +79,8 @@ _VNNI_VARIABLES = {"SKBUILD_CMAKE_TARGETS": "ggml-cpu", "SKBUILD_INSTALL_COMPONE
 _STEP = re.compile(rb"^\s*\[(?:(\d+)/(\d+)|\s*(\d+)%)\]", re.MULTILINE)
 """Matches a progress line of Ninja (`[3/120]`) or Make (`[ 42%]`)."""
 _TRIAL = """
-from meshinfer.system.native.llama_binding import preload_cuda
+from meshinfer.system.native.llama_binding import preload_cuda, preload_openmp
+preload_openmp()
 preload_cuda()
 import llama_cpp as library
 library.llama_backend_init()
@@ -96,14 +97,18 @@ def _directory(name: str) -> Path:
     return directory
 
 
-def _fits(name: str) -> bool:
-    """Whether this file is a wheel of the pinned version for this Python."""
+def _pinned_tags(name: str) -> frozenset[Tag]:
+    """The tags of a wheel of the pinned version. Any other file has none."""
     try:
         package, version, _, tags = parse_wheel_filename(name)
     except InvalidWheelFilename:
-        return False
-    is_pinned = (package, version.public) == (canonicalize_name(LLAMA_PACKAGE), LLAMA_VERSION)
-    return is_pinned and not tags.isdisjoint(sys_tags())
+        return frozenset()
+    return tags if (package, version.public) == (canonicalize_name(LLAMA_PACKAGE), LLAMA_VERSION) else frozenset()
+
+
+def _fits(name: str) -> bool:
+    """Whether this file is a wheel of the pinned version for this Python."""
+    return not _pinned_tags(name).isdisjoint(sys_tags())
 
 
 def _cached(directory: Path) -> Path | None:
@@ -127,33 +132,51 @@ def fetch_wheel(
 ) -> Path:
     """Download this Python's wheel from a folder of a simple index (PEP 503), resuming a partial download.
 
-    While it waits for the network, `on_pause` is called instead of `report`.
+    While it waits for the network, `on_pause` is called instead of `report`. `index` may also be a kit's directory.
 
     Raises:
         PeerLost: the index cannot be reached. MeshinferError: it has no such wheel, or the download is damaged.
     """
+    if "://" not in index:
+        if wheel := _cached(Path(index, folder)):
+            return wheel
+        raise MeshinferError("the kit has none")
     directory = _directory(f"{folder}-{_short_digest(index)}")
     with filelock.FileLock(directory / "lock"):
         if wheel := _cached(directory):
             return wheel
-        try:
-            return _download(f"{index.rstrip('/')}/{folder}/{LLAMA_PACKAGE}/", directory, report, on_pause)
-        except httpx.HTTPStatusError as error:
-            raise MeshinferError(
-                f"{other_host(error, index) or without_login(str(error.request.url))} answers {error.response.status_code}"
-            ) from error
-        except (httpx.HTTPError, httpx.InvalidURL) as error:
-            raise PeerLost(
-                f"{other_host(error, index) or without_login(index)} cannot be reached: {one_line(error)}"
-            ) from error
+        with index_errors(index):
+            return _download(index, folder, directory, report, on_pause)
 
 
-def _download(page_url: str, directory: Path, report: OnProgress, on_pause: Callable[[Progress], None]) -> Path:
+@contextmanager
+def index_errors(index: str) -> Generator[None]:
+    """Raise PeerLost if a package index cannot be reached, and MeshinferError if it refuses."""
+    try:
+        yield
+    except httpx.HTTPStatusError as error:
+        raise MeshinferError(
+            f"{other_host(error, index) or without_login(str(error.request.url))} answers {error.response.status_code}"
+        ) from error
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        raise PeerLost(
+            f"{other_host(error, index) or without_login(index)} cannot be reached: {one_line(error)}"
+        ) from error
+
+
+def wheel_urls(client: httpx.Client, index: str, folder: str) -> dict[str, str]:
+    """The addresses of the pinned version's wheels in a folder of the index, by file name."""
+    page = client.get(f"{index.rstrip('/')}/{folder}/{LLAMA_PACKAGE}/", timeout=_INDEX_SECONDS).raise_for_status()
+    links = _Links()
+    links.feed(page.text)
+    return {name: urljoin(str(page.url), link) for link in links.found if _pinned_tags(name := _name(link))}
+
+
+def _download(
+    index: str, folder: str, directory: Path, report: OnProgress, on_pause: Callable[[Progress], None]
+) -> Path:
     with open_client() as client:
-        page = client.get(page_url, timeout=_INDEX_SECONDS).raise_for_status()
-        links = _Links()
-        links.feed(page.text)
-        urls = {_name(link): urljoin(str(page.url), link) for link in links.found}
+        urls = wheel_urls(client, index, folder)
         name = next(filter(_fits, urls), None)
         if name is None:
             raise MeshinferError(f"the index has no wheel of version {LLAMA_VERSION} for this system")

@@ -18,17 +18,22 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agents.invitations import own_addresses, warn_of_wsl_nat
-from meshinfer.cli.options import HomeOption, bounds, home_or_default
-from meshinfer.cli.output.terminal import Steps, err, out
+from meshinfer.cli.options import ApiKeyOption, HomeOption, bounds, home_or_default
+from meshinfer.cli.output.terminal import Steps, err, out, printable
+from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, not_ours, remove_plain_share
+from meshinfer.cli.shell_completion import known_models
 from meshinfer.system.programs import user_shell
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 if TYPE_CHECKING:
+    from meshinfer.cli.share.server import ShareServer
+    from meshinfer.system.kit.contents import KitContents
     from meshinfer.transport.mesh_key import OwnMesh
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 _ALL_OF_IPV4 = "0.0.0.0"  # noqa: S104 - the program is public, and nothing else is served
+_KIT = "A kit"
 _FROM_FOLDER = {"sh": "sh install.sh", "powershell": "powershell -ExecutionPolicy Bypass -File install.ps1"}
 
 
@@ -52,17 +57,93 @@ def share(
         int, typer.Option("--port", metavar="PORT", **bounds(0, 65535), help="Port to serve at. 0: any free port.")
     ] = SHARE_PORT,
     home: HomeOption = None,
+    systems: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--for",
+            metavar="SYSTEMS",
+            help="Make a kit for these: all, linux, linux-arm, macos, windows. That needs the internet once.",
+            rich_help_panel=_KIT,
+        ),
+    ] = None,
+    models: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--model",
+            metavar="MODEL",
+            autocompletion=known_models,
+            help="Put this model on the stick too. Can be repeated.",
+            rich_help_panel=_KIT,
+        ),
+    ] = None,
+    extras: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--extra",
+            metavar="EXTRAS",
+            help="cuda: for NVIDIA GPUs. vlm, llama: added by themselves if a model needs them.",
+            rich_help_panel=_KIT,
+        ),
+    ] = None,
+    kernels: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--kernels",
+            metavar="WHEEL",
+            exists=True,
+            help="Take compiled CPU kernels from this wheel of the same release, or from a folder of them.",
+            rich_help_panel=_KIT,
+        ),
+    ] = None,
+    has_join_code: Annotated[
+        bool,
+        typer.Option(
+            "--join-code",
+            help="Put the mesh's join code on the stick, so that laptops join by themselves. Anybody with the stick can.",
+            rich_help_panel=_KIT,
+        ),
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Download without asking.", rich_help_panel=_KIT)] = False,
+    api_key: ApiKeyOption = "",
 ) -> None:
-    """Install meshinfer on a laptop without internet: prints the line to type there, and serves the files until Ctrl-C.
+    """Install meshinfer on laptops without internet: serves the files until Ctrl-C, or writes them to a USB stick.
 
-    The other laptop needs the same system and processor, and, except on Windows, the same version of Python.
+    A kit equips blank laptops of any system: `meshinfer share --for all --model MODEL --to DIRECTORY`. A laptop that has
+    made a kit, or was installed from one, passes it on. Any other shares its own packages, which need the same system
+    and processor and, except on Windows, the same version of Python.
     """
-    if to is not None:
-        to.mkdir(parents=True, exist_ok=True)
+    from meshinfer.cli.share.kit.sharing import KitWish, provide_kit, uses_kit
+    from meshinfer.system.kit.contents import kept_kit
+
+    place = home_or_default(home)
+    wish = KitWish(_words(systems), _words(extras), models or (), kernels or (), has_join_code, yes)
+    if uses_kit(wish, to, place):
+        kit = provide_kit(wish, to, place, api_key)
+        if to is None:
+            _serve(kept_kit(place), kit, host, port, place)
+        else:
+            out.print(
+                printable(f"The kit is in {to}. Eject the stick before you pull it."), markup=False, soft_wrap=True
+            )
+            err.print(
+                "On each laptop, run `sh install.sh` in that folder, or on Windows double-click install.cmd.",
+                soft_wrap=True,
+            )
+    elif to is not None:
         _prepare(to)
         err.print("On the other laptop, in this folder:")
         out.print(_FROM_FOLDER[user_shell()], soft_wrap=True)
-        return
+    else:
+        with tempfile.TemporaryDirectory(prefix="meshinfer-share-") as scratch:
+            _prepare(Path(scratch))
+            _serve(Path(scratch), None, host, port, place)
+
+
+def _words(values: list[str] | None) -> list[str]:
+    return [word for value in values or () for word in value.casefold().replace(",", " ").split()]
+
+
+def _serve(directory: Path, kit: KitContents | None, host: str, port: int, home: Path) -> None:
     from meshinfer.cli.share.server import ShareServer
     from meshinfer.system.network.local_network import firewall_hint
     from meshinfer.transport.addresses import client_hosts, format_address
@@ -72,28 +153,28 @@ def share(
     if host == _ALL_OF_IPV4 and has_only_ipv6:
         err.print(f"This network has only IPv6, which {host} leaves out. Use --host ::", style="yellow", soft_wrap=True)
     host = host or ("::" if has_only_ipv6 else _ALL_OF_IPV4)
-    place = home_or_default(home)
-    mesh = load_or_make(place)  # if the home has no join code, a temporary one is made for this run
+    mesh = load_or_make(home)  # if the home has no join code, a temporary one is made for this run
     assert mesh.code is not None
     path = share_path(mesh.code)
-    with tempfile.TemporaryDirectory(prefix="meshinfer-share-") as scratch:
-        _prepare(Path(scratch))
-        try:
-            server = ShareServer((host, port), Path(scratch), _python(), partial(_print_joined, place, mesh), path)
-        except OSError as error:
-            in_use = error.errno == errno.EADDRINUSE
-            raise BadInput(
-                f"cannot serve at {host}:{port}: {'the port is in use' if in_use else error.strerror}",
-                do="choose another with --port",
-            ) from error
-        with server:
-            addresses = [format_address(each, server.server_port) + path for each in _hosts_to_show(host)]
-            warn_of_wsl_nat()
-            if not host.startswith("127.") and (blocked := firewall_hint(server.server_port, needs_discovery=False)):
-                err.print(Text(f"{blocked}.", style="yellow"), soft_wrap=True)
-            _show(addresses)
-            with suppress(KeyboardInterrupt):
-                server.serve_forever()
+    try:
+        server = ShareServer((host, port), directory, _python(), partial(_print_joined, home, mesh), path, kit)
+    except OSError as error:
+        in_use = error.errno == errno.EADDRINUSE
+        raise BadInput(
+            f"cannot serve at {host}:{port}: {'the port is in use' if in_use else error.strerror}",
+            do="choose another with --port",
+        ) from error
+    with server:
+        hosts = [format_address(each, server.server_port) for each in _hosts_to_show(host)]
+        warn_of_wsl_nat()
+        if not host.startswith("127.") and (blocked := firewall_hint(server.server_port, needs_discovery=False)):
+            err.print(Text(f"{blocked}.", style="yellow"), soft_wrap=True)
+        if kit:
+            _show_checking(server, hosts)
+        else:
+            _show([each + path for each in hosts])
+        with suppress(KeyboardInterrupt):
+            server.serve_forever()
 
 
 def _hosts_to_show(host: str) -> list[str]:
@@ -114,7 +195,10 @@ def _prepare(directory: Path) -> None:
 
     wheels = directory / "wheels"
     try:
-        _remove_earlier_wheels(directory)
+        directory.mkdir(parents=True, exist_ok=True)
+        if not is_plain_share(directory) and (taken := [name for name in PLAIN_FILES if (directory / name).exists()]):
+            raise not_ours(directory, taken[0])
+        remove_plain_share(directory)
         # Write the installers first, because they mark the folder as ours if this run is interrupted.
         write_installers(directory, _python().removeprefix("Python "), sysconfig.get_platform())
         wheels.mkdir(exist_ok=True)
@@ -129,23 +213,6 @@ def _prepare(directory: Path) -> None:
     (directory / "wheels.txt").write_bytes("".join(f"{wheel.name}\n" for wheel in made).encode())
     size = format_bytes(sum(wheel.stat().st_size for wheel in made))
     err.print(f"{size}, for {_python()} on {platform.system()} {platform.machine()}", style="dim")
-
-
-def _remove_earlier_wheels(directory: Path) -> None:
-    """Delete the wheels of an earlier `meshinfer share`. Raises Refused if a user's files would be overwritten."""
-    installer, listing = directory / "install.sh", directory / "wheels.txt"
-    is_ours = installer.is_file() and b"`meshinfer share` made this file" in installer.read_bytes()
-    names = ("wheels", listing.name, installer.name, "install.ps1", "fetch.py", "installation.py", "python.zip")
-    if not is_ours and (taken := [name for name in names if (directory / name).exists()]):
-        raise Refused(
-            f"{directory / taken[0]} exists, and meshinfer did not make it",
-            do=f"name a new folder with --to, such as {directory / 'meshinfer'}",
-        )
-    if listing.exists():
-        listed = listing.read_text(encoding="utf-8", errors="replace").split()
-        for wheel in directory.glob("wheels/*.whl"):
-            if wheel.name in listed:
-                wheel.unlink()
 
 
 def write_installers(directory: Path, python_version: str, python_platform: str) -> None:
@@ -182,6 +249,23 @@ def _show(addresses: list[str]) -> None:
         out.print(install_command(address), soft_wrap=True)
     out.file.flush()
     err.print(Text("or open the address in its browser and copy the line. Ctrl-C ends this.", style="dim"))
+
+
+def _show_checking(server: ShareServer, hosts: list[str]) -> None:
+    for host in hosts:
+        for terminal, command in server.commands(host).items():
+            err.print(
+                f"Type this into {terminal}{f', in the network of {host}' * (len(hosts) > 1)}:",
+                markup=False,
+                soft_wrap=True,
+            )
+            out.print_command(command)
+            out.file.flush()
+    pages = " or ".join(f"http://{host}{server.path}" for host in hosts)
+    err.print(
+        Text(f"Or copy the line from {pages} in its browser, and compare the digest. Ctrl-C ends this.", style="dim"),
+        soft_wrap=True,
+    )
 
 
 def _print_joined(home: Path, mesh: OwnMesh, address: str) -> None:

@@ -1,28 +1,32 @@
-"""Serves a folder of wheels and their installer, plus a web page that shows the install command."""
+"""Serves a kit, or a folder of wheels and their installer, plus a web page that shows the install command."""
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import html
 from collections.abc import Callable
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
+from meshinfer.system.kit.contents import FINISHED, LISTING, KitContents
 from meshinfer.system.network.sockets import listen, unmapped
 from meshinfer.system.programs import Shell
 from meshinfer.transport.addresses import format_address
-from meshinfer.transport.share_address import install_command
+from meshinfer.transport.share_address import checking_command, install_command
 
 _PAGE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
 <title>meshinfer for this laptop</title>
 <style>:root {{ color-scheme: light dark }} body {{ font: 18px/1.5 system-ui; max-width: 40rem; margin: 10vh auto; padding: 0 1rem }}
-pre {{ padding: 1rem; border: 1px solid; border-radius: 9px; overflow-x: auto; user-select: all }}</style>
+pre {{ padding: 1rem; border: 1px solid; border-radius: 9px; white-space: pre-wrap; overflow-wrap: anywhere; user-select: all }}</style>
 <h1>meshinfer for this laptop</h1>
-<p>Copy this line into {terminal}:</p><pre>{command}</pre>
-<p>It needs no internet, {needs}.</p>
+{lines}
+<p>{note}</p>
 """
+_TERMINALS = {"linux": "a terminal on Linux", "macos": "Terminal on a Mac", "windows": "PowerShell on Windows"}
 
 
 class ShareServer(ThreadingHTTPServer):
@@ -31,11 +35,20 @@ class ShareServer(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(
-        self, address: tuple[str, int], directory: Path, python: str, on_done: Callable[[str], None], path: str
+        self,
+        address: tuple[str, int],
+        directory: Path,
+        python: str,
+        on_done: Callable[[str], None],
+        path: str,
+        kit: KitContents | None = None,
     ) -> None:
-        """`on_done` is called with the address of each laptop that has fetched the last file."""
-        self.directory = directory
-        self.last = (directory / "wheels.txt").read_text(encoding="utf-8").split()[-1]
+        """`on_done` is called with the address of each laptop that has fetched the last file.
+
+        If `directory` is a `kit`, only the files in its list are served.
+        """
+        self.directory, self.kit = directory, kit
+        self.last = "" if kit else (directory / "wheels.txt").read_text(encoding="utf-8").split()[-1]
         self.python, self.on_done, self.path = python, on_done, path
 
         class Handler(_Handler):
@@ -43,6 +56,28 @@ class ShareServer(ThreadingHTTPServer):
                 super().__init__(*arguments, directory=str(directory))
 
         super().__init__(address, Handler)
+
+    def script(self, host: str, shell: Shell) -> bytes:
+        """The installer for a laptop that reaches this one as `host`. It names the digest of a kit's list."""
+        url, digest = _safe(f"http://{host}{self.path}"), self.kit and hashlib.sha256(self.kit.encode()).hexdigest()
+        script = (self.directory / ("install.sh" if shell == "sh" else "install.ps1")).read_bytes()
+        if shell == "sh":
+            return (f"kit_address='{url}' kit_digest={digest}\n" if digest else f"from='{url}'\n").encode() + script
+        # Wrap the script in a block, so that a truncated download runs nothing and no variables stay in the terminal.
+        if digest:
+            return f"& {{\n$KitAddress, $KitDigest = '{url}', '{digest}'\n".encode() + script + b"}\n"
+        return b"& {\n" + script + f"}} -From '{url}'\n".encode()
+
+    def commands(self, host: str) -> dict[str, str]:
+        """For a kit: the line that a user types, by the name of the system."""
+        systems = {each.removesuffix("-arm") for each in (self.kit.systems if self.kit else ())}
+        return {
+            title: checking_command(
+                host + self.path, name, self.script(host, "powershell" if name == "windows" else "sh")
+            )
+            for name, title in _TERMINALS.items()
+            if name in systems
+        }
 
     def server_bind(self) -> None:
         """Bind with `listen`, because on Windows the inherited method would accept a port that is already in use."""
@@ -61,12 +96,24 @@ class _Handler(SimpleHTTPRequestHandler):
         if not hmac.compare_digest(f"/{first}".encode(), self.server.path.encode()):
             self.send_error(403, "Use the whole address that meshinfer share prints")
             return False
+        if (kit := self.server.kit) and unquote(rest) not in {
+            "",
+            LISTING,
+            FINISHED,
+            *(each.path for each in kit.files),
+        }:
+            self.send_error(404)
+            return False
         self.path = f"/{rest}"
         return True
 
     def do_GET(self) -> None:
         share = self.server
         assert isinstance(share, ShareServer)
+        if share.kit and self.path == f"/{FINISHED}":
+            self._send(b"", "text/plain")
+            share.on_done(unmapped(self.client_address[0]))
+            return
         if self.path != "/":
             super().do_GET()
             if self.path == f"/wheels/{share.last}":
@@ -75,19 +122,16 @@ class _Handler(SimpleHTTPRequestHandler):
         # Use the address by which the client reached this laptop, which is valid on whatever network they share.
         own, port = self.connection.getsockname()[:2]
         host = self.headers.get("Host") or format_address(unmapped(own), port)
-        url = f"http://{host}{share.path}"
+        host += ":80" * (port == 80 and not host.endswith(":80"))  # clients omit it, but the printed digest covers it
         client = self.headers.get("User-Agent", "")
         if "text/html" in self.headers.get("Accept", ""):
-            page = _page(url, "powershell" if "Windows" in client else "sh", share.python)
-            self._send(page.encode(), "text/html; charset=utf-8")
+            self._send(
+                _page(share, host, "powershell" if "Windows" in client else "sh").encode(), "text/html; charset=utf-8"
+            )
         elif "PowerShell" in client:
-            # Wrap the script in a block, so that a truncated download runs nothing and no variables stay in the
-            # terminal.
-            script = (share.directory / "install.ps1").read_bytes()
-            self._send(b"& {\n" + script + f"}} -From '{_safe(url)}'\n".encode(), "text/plain; charset=utf-8")
+            self._send(share.script(host, "powershell"), "text/plain; charset=utf-8")
         else:
-            script = (share.directory / "install.sh").read_bytes()
-            self._send(f"from='{_safe(url)}'\n".encode() + script, "text/x-shellscript; charset=utf-8")
+            self._send(share.script(host, "sh"), "text/x-shellscript; charset=utf-8")
 
     def _send(self, content: bytes, media_type: str) -> None:
         self.send_response(200)
@@ -99,12 +143,26 @@ class _Handler(SimpleHTTPRequestHandler):
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
         """Do not log requests."""
 
+    def log_error(self, format: str, *args: Any) -> None:  # noqa: A002 - the inherited name
+        """A browser's request for its icon would be printed between the lines that the user copies."""
 
-def _page(url: str, shell: Shell, python: str) -> str:
-    command = html.escape(install_command(url, shell))
-    if shell == "powershell":
-        return _PAGE.format(command=command, terminal="PowerShell", needs="no administrator, and no Python")
-    return _PAGE.format(command=command, terminal="a terminal", needs=f"no root, and {python} or newer")
+
+def _page(share: ShareServer, host: str, shell: Shell) -> str:
+    if share.kit:
+        commands = share.commands(_safe(host))
+        note = "Before you run it, compare its digest with the one on the other laptop's screen. This page is not encrypted."
+    else:
+        commands = {
+            "PowerShell" if shell == "powershell" else "a terminal": install_command(
+                f"http://{host}{share.path}", shell
+            )
+        }
+        needs = "no administrator, and no Python" if shell == "powershell" else f"no root, and {share.python} or newer"
+        note = f"It needs no internet, {needs}."
+    lines = (
+        f"<p>Copy this line into {terminal}:</p><pre>{html.escape(line)}</pre>" for terminal, line in commands.items()
+    )
+    return _PAGE.format(lines="\n".join(lines), note=note)
 
 
 def _safe(url: str) -> str:

@@ -14,7 +14,7 @@ import sys
 import sysconfig
 import tempfile
 import zipfile
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib import metadata
@@ -76,8 +76,10 @@ def pack_all(distributions: Iterable[metadata.Distribution], directory: Path) ->
         yield from pool.map(partial(pack, directory=directory), distributions)
 
 
-def pack(distribution: metadata.Distribution, directory: Path) -> Path:
-    """Make a wheel of an installed package.
+def pack(distribution: metadata.Distribution, directory: Path, kernels: Mapping[str, bytes] | None = None) -> Path:
+    """Make a wheel of an installed package. Equal files give equal bytes.
+
+    meshinfer's wheel gets `kernels`, by their paths in it. By default those are the kernels built on this machine.
 
     Raises:
         Refused: it was not installed from a wheel.
@@ -89,21 +91,22 @@ def pack(distribution: metadata.Distribution, directory: Path) -> Path:
         # Pack the source tree: meshinfer is an editable install, or this process found a clone's egg-info.
         contents, about = dict(_from_clone(distribution, stem)), _SOURCE_WHEEL
     if stem.startswith("meshinfer-"):
-        contents |= _kernels()
+        contents |= _kernels() if kernels is None else kernels
     # Match only the top-level dist-info, because a package may bundle other packages, as meshinfer does.
     own = (path.partition("/")[0] for path in contents if re.fullmatch(r"[^/]+\.dist-info/METADATA", path))
     information = next(own, None)
     if information is None:
         raise Refused(f"{distribution.name} has no list of its files", do="install meshinfer again, with pip or uv")
+    contents = dict(sorted(contents.items()))
     record = [f'"{path}",sha256={_digest(content)},{len(content)}' for path, content in contents.items()]
     contents[f"{information}/RECORD"] = "\n".join([*record, f"{information}/RECORD,,", ""]).encode()
     wheel = directory / f"{stem}-{_tags(about)}.whl"
-    with zipfile.ZipFile(wheel, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+    with zipfile.ZipFile(wheel, "w") as archive:
         for path, content in contents.items():
-            archive.writestr(path, content)
+            entry = zipfile.ZipInfo(path)
             # Mark scripts executable: pip takes the file mode from the archive.
-            if path.startswith(f"{stem}.data/scripts/"):
-                archive.getinfo(path).external_attr = 0o100755 << 16
+            entry.external_attr = (0o100755 if path.startswith(f"{stem}.data/scripts/") else 0o100644) << 16
+            archive.writestr(entry, content, zipfile.ZIP_DEFLATED, compresslevel=1)
     return wheel
 
 
@@ -132,7 +135,8 @@ def _installed(distribution: metadata.Distribution, stem: str) -> Generator[tupl
 def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tuple[str, bytes]]:
     clone = Path(meshinfer.__file__).parents[1]
     for path in sorted([*clone.glob("meshinfer/**/*"), *clone.glob("meshinfer_testing/**/*")]):
-        if path.is_file() and "__pycache__" not in path.parts:
+        # A hidden file, such as `.env`, may hold a token.
+        if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in path.relative_to(clone).parts):
             yield path.relative_to(clone).as_posix(), path.read_bytes()
     about = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
     yield f"{stem}.dist-info/METADATA", about.encode()

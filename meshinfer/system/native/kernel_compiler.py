@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import platform
 import shutil
 import sys
 from contextlib import suppress
@@ -12,13 +13,19 @@ from functools import cache
 from pathlib import Path
 
 from meshinfer.system.files import cache_directory
-from meshinfer.system.host import is_windows
+from meshinfer.system.host import is_linux, is_windows
 from meshinfer.system.processes import without_secrets
 
 ARITHMETIC = Path(__file__).parents[2] / "engine" / "kernels"
 """The sources that both engines compile."""
 FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
 """Compiler flags. With -O2 instead of -O3, the kernels run half as fast."""
+CROSS_COMPILERS = {
+    ("x86_64", ".so"): ("x86_64-linux-gnu-g++", "g++-x86-64-linux-gnu"),
+    ("aarch64", ".so"): ("aarch64-linux-gnu-g++", "g++-aarch64-linux-gnu"),
+    ("x86_64", ".dll"): ("x86_64-w64-mingw32-g++-posix", "g++-mingw-w64-x86-64-posix"),
+}
+"""The program and its package in Debian, by the processor and the suffix of a library."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +63,13 @@ def find_compiler() -> str | None:
     if pinned := pinned_compiler():
         return str(compiler_path(pinned.program.parent) / pinned.program.name) if pinned.program.exists() else None
     return shutil.which("g++")
+
+
+def compiler_for(processor: str, suffix: str) -> str | None:
+    """The path of a g++ for a key of `CROSS_COMPILERS`: this machine's own, or a cross-compiler."""
+    if (is_windows() and suffix == ".dll") or (is_linux() and (processor, suffix) == (platform.machine(), ".so")):
+        return find_compiler()
+    return shutil.which(CROSS_COMPILERS[processor, suffix][0])
 
 
 def compiler_path(directory: Path) -> Path:

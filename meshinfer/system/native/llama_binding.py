@@ -5,7 +5,9 @@ from __future__ import annotations
 import ctypes
 import importlib.util
 import os
+import sys
 from contextlib import suppress
+from ctypes.util import find_library
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +68,13 @@ def preload_cuda() -> None:
                 ctypes.CDLL(str(path))
 
 
+def preload_openmp() -> None:
+    """Preload the OpenMP runtime that came with Python, as in a kit, if the system has none."""
+    if (library := Path(sys.base_prefix, "lib", "libgomp.so.1")).exists() and not find_library("gomp"):
+        with suppress(OSError):  # loading llama.cpp then names the missing library
+            ctypes.CDLL(str(library))
+
+
 def binding_variables() -> dict[str, str]:
     """The changes of the environment with which the binding is loaded. An empty value removes a variable."""
     changes = {name: value for name, value in _ENVIRONMENT.items() if name not in os.environ}
@@ -83,6 +92,7 @@ def import_binding() -> Any:
     prepare_c_runtime()
     set_variables(binding_variables())
     try:
+        preload_openmp()
         preload_cuda()
         _preload_libraries()
         return importlib.import_module("llama_cpp.llama_cpp")

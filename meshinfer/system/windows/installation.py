@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib import request
@@ -74,6 +74,12 @@ class Installation:
             else:
                 self._install_engines()
         self._finish()
+
+    def replace(self, rename: Callable[[], None]) -> None:
+        """Call `rename`, which puts a finished environment in place of the installed one."""
+        with self._agent_stopped():
+            rename()
+            self._copy_command()
 
     @contextmanager
     def _agent_stopped(self) -> Generator[None]:

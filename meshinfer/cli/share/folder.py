@@ -1,0 +1,38 @@
+"""Recognises what an earlier `meshinfer share` without a kit has written, so that no file of the user is replaced."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from meshinfer.base.errors import Refused
+
+PLAIN_FILES = ("wheels", "wheels.txt", "install.sh", "install.ps1", "fetch.py", "installation.py", "python.zip")
+
+
+def is_plain_share(directory: Path) -> bool:
+    installer = directory / "install.sh"
+    return installer.is_file() and b"`meshinfer share` made this file" in installer.read_bytes()
+
+
+def remove_plain_share(directory: Path) -> None:
+    """Delete those files. Wheels that the user has added stay."""
+    if not is_plain_share(directory):
+        return
+    with suppress(FileNotFoundError):
+        listed = (directory / "wheels.txt").read_text(encoding="utf-8", errors="replace").split()
+        for wheel in directory.glob("wheels/*.whl"):
+            if wheel.name in listed:
+                wheel.unlink()
+    with suppress(OSError):
+        (directory / "wheels").rmdir()
+    # install.sh stays, because it marks the folder until it is replaced.
+    for name in set(PLAIN_FILES) - {"wheels", "install.sh"}:
+        (directory / name).unlink(missing_ok=True)
+
+
+def not_ours(directory: Path, name: str) -> Refused:
+    return Refused(
+        f"{directory / name} exists, and meshinfer did not make it",
+        do=f"name a new folder with --to, such as {directory / 'meshinfer'}",
+    )

@@ -1,0 +1,17 @@
+"""Kits: folders that install meshinfer on a blank laptop of any system, without internet. Start with `sharing.py`.
+
+    START-HERE.txt, install.*    what the user reads and runs
+    kit.txt, software/           the list of files (`system.kit.contents`); the Pythons and the wheels
+    models/, join-code.txt       only on a stick, and only on request
+
+A kit is made in the home, and copied from there. An installer keeps its copy in the same place.
+
+| file | content |
+|---|---|
+| `sharing.py` | what `meshinfer share` does with a kit: plans it, has it made, and writes it to a stick |
+| `making.py` | collects the software, and says what it lacks |
+| `systems.py`, `packages.py`, `pythons.py` | the systems, their wheels, and their Pythons |
+| `models.py` | the models of a kit, and the systems that cannot run them |
+| `install.sh`, `install.ps1` | unpack Python, and start `system.kit.installation` |
+| `setup.py` | the installer's steps that need an installed meshinfer |
+"""

@@ -1,0 +1,84 @@
+"""Makes a kit's portable Python from conda-forge's packages, which `pythons.txt` pins.
+
+The packages find their libraries by relative paths, so they run from any folder without conda's patches. They are
+repacked from archive to archive, because Windows could not unpack the links and modes of the other systems.
+"""
+
+from __future__ import annotations
+
+import gzip
+import importlib
+import io
+import os
+import re
+import tarfile
+import zipfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from meshinfer.base.ids import digest_hex
+from meshinfer.cli.share.kit.packages import KitDownload
+from meshinfer.cli.share.kit.systems import WINDOWS, KitSystem
+
+LOCK = Path(__file__).with_name("pythons.txt")
+_RECIPE = 1
+"""Raise this after a change of what an archive holds, so that kits make theirs again."""
+_MIRROR_VARIABLE = "CONDA_CHANNEL_ALIAS"
+_USED = re.compile(
+    r"bin/python[\d.]*|lib/[^/]+\.(so[\d.]*|dylib)|lib/ossl-modules/.+|lib/python3\.\d\d/.+"
+    r"|python\w*\.exe|[^/]+\.dll|DLLs/.+|Lib/.+|Library/bin/[^/]+\.dll|info/licenses/.+"
+)
+_UNUSED = re.compile(
+    r"(^|/)(__pycache__|idlelib|test|tkinter|turtledemo|config-3[^/]+)/|/(_tkinter|_curses|readline|_test)[^/]*\.(so|pyd)$|\.pdb$"
+)
+
+
+def _pinned(system: KitSystem) -> list[list[str]]:
+    lines = LOCK.read_text(encoding="utf-8").splitlines()
+    return [line.split() for line in lines if line.startswith(f"{system.conda_subdir}/")]
+
+
+def archive_name(system: KitSystem) -> str:
+    """It changes with the content. PowerShell reads ZIP archives, and tar keeps links and modes."""
+    digest = digest_hex(repr((_RECIPE, _pinned(system))).encode(), length_bytes=4)
+    return f"python-{system.name}-{digest}.{'zip' if system is WINDOWS else 'tar.gz'}"
+
+
+def python_packages(system: KitSystem) -> list[KitDownload]:
+    """Call `provide_tools` first."""
+    rattler, mirror = importlib.import_module("rattler"), os.environ.get(_MIRROR_VARIABLE)
+    channel = f"{mirror.rstrip('/')}/conda-forge/" if mirror else rattler.Channel("conda-forge").base_url
+    return [
+        KitDownload(f"{channel}{path}", "python", int(size), frozenset([sha256]), f"conda/{system.conda_subdir}")
+        for path, size, sha256 in _pinned(system)
+    ]
+
+
+def write_archive(system: KitSystem, packages: Sequence[Path], archive: Path) -> None:
+    """Equal packages give equal bytes."""
+    members = (member for package in packages for member in _members(package))
+    with archive.open("wb") as file:
+        if system is WINDOWS:
+            with zipfile.ZipFile(file, "w") as packed:
+                # Windows looks for DLLs beside python.exe. conda would put their folder on the PATH.
+                for name, content in {each.name.removeprefix("Library/bin/"): data for each, data in members}.items():
+                    packed.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
+        else:
+            with gzip.GzipFile("", "wb", 4, file, mtime=0) as zipped, tarfile.open(fileobj=zipped, mode="w|") as packed:
+                for member, content in members:
+                    packed.addfile(member, io.BytesIO(content))
+
+
+def _members(package: Path) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
+    """The files of a `.conda` package that meshinfer uses, and its licences."""
+    zstandard = importlib.import_module("zstandard")
+    with zipfile.ZipFile(package) as outer:
+        for name in sorted(name for name in outer.namelist() if name.endswith(".tar.zst")):
+            with tarfile.open(fileobj=zstandard.ZstdDecompressor().stream_reader(outer.open(name)), mode="r|") as inner:
+                for member in inner:
+                    if _USED.fullmatch(member.name) and not _UNUSED.search(member.name) and not member.isdir():
+                        content = inner.extractfile(member) if member.isfile() else None
+                        renamed = member.name.replace("info/licenses/", f"licenses/{package.name.rsplit('-', 2)[0]}/")
+                        member.pax_headers = {}  # they would override the name
+                        plain = member.replace(name=renamed, uid=0, gid=0, uname="", gname="", deep=False)
+                        yield plain, content.read() if content else b""

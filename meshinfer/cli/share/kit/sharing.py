@@ -1,0 +1,242 @@
+"""What `meshinfer share` does with a kit: it shows the size, has the kit made in the home, and writes it to a stick."""
+
+from __future__ import annotations
+
+import tempfile
+import zipfile
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import filelock
+import typer
+
+import meshinfer
+from meshinfer.base.build import build_version
+from meshinfer.base.errors import BadInput, PeerLost, Refused
+from meshinfer.base.units import format_bytes
+from meshinfer.cli.configuration.settings_file import settings_of
+from meshinfer.cli.engine.extras import can_ask
+from meshinfer.cli.model_files.exporting import ModelToExport, require_space, writing_to
+from meshinfer.cli.output.progress import bars
+from meshinfer.cli.output.terminal import Table, err, printable, warn
+from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, not_ours, remove_plain_share
+from meshinfer.cli.share.kit.making import SCRIPTS, KitPlan, make_kit, plan_kit
+from meshinfer.cli.share.kit.models import NamedModel, extras_for, find_models, model_warnings, pull_models
+from meshinfer.cli.share.kit.packages import CUDA
+from meshinfer.cli.share.kit.systems import MACOS, SYSTEMS, KitSystem, systems_named
+from meshinfer.models.disk import paths_like
+from meshinfer.models.exports import holds_other_files, is_export
+from meshinfer.models.formats.extras import LLAMA, VLM
+from meshinfer.models.progress import Progress
+from meshinfer.system.files import remove, sizes_below, sync
+from meshinfer.system.kit.contents import JOIN_CODE, LISTING, MODELS, SOFTWARE, KitContents, KitSource, kept_kit, kit_in
+from meshinfer.system.kit.installation import this_system
+from meshinfer.transport.home_lock import make_home
+from meshinfer.transport.mesh_key import load_or_make, remember
+
+_EXTRAS = (CUDA, LLAMA, VLM)
+_MARK = f"{SOFTWARE}/.meshinfer-kit"
+"""Marks a folder whose first kit is unfinished."""
+
+
+@dataclass(frozen=True, slots=True)
+class KitWish:
+    """The options of `meshinfer share` that concern a kit."""
+
+    systems: Sequence[str] = ()
+    extras: Sequence[str] = ()
+    models: Sequence[str] = ()
+    kernels: Sequence[Path] = ()
+    has_join_code: bool = False
+    is_confirmed: bool = False
+
+    @property
+    def names_software(self) -> bool:
+        return bool(self.systems or self.extras or self.kernels)
+
+
+def uses_kit(wish: KitWish, stick: Path | None, home: Path) -> bool:
+    """Whether `share` passes on a kit, instead of this laptop's own packages."""
+    if wish.names_software or wish.models or wish.has_join_code or (stick and _is_kit(stick)):
+        return True
+    if (kept := kit_in(kept_kit(home))) is None:
+        return False
+    if kept.build != build_version():
+        warn(
+            f"This laptop's kit has meshinfer {kept.build}, and is not used. Online, `meshinfer share --for all` renews it."
+        )
+    return kept.build == build_version() and this_system() in kept.systems
+
+
+def _is_kit(directory: Path) -> bool:
+    # A damaged list does not hide a kit, because the next run must repair it.
+    return bool(paths_like(directory, _MARK) or (paths_like(directory, LISTING) and paths_like(directory, SOFTWARE)))
+
+
+def provide_kit(wish: KitWish, stick: Path | None, home: Path, api_key: str) -> KitContents:
+    """Have the kit in the home, and write it to `stick` with its models."""
+    if stick is None and (wish.models or wish.has_join_code):
+        option, what = (
+            ("--model", "Members send models to each other")
+            if wish.models
+            else ("--join-code", "`meshinfer invite` shows the code")
+        )
+        raise BadInput(f"{option} goes only onto a stick", do=f"add --to DIRECTORY. {what}")
+    if unknown := [name for name in wish.extras if name not in _EXTRAS]:
+        raise BadInput(f"there is no extra {unknown[0][:64]!r}", expected=", ".join(_EXTRAS))
+    wheels = _release_wheels(wish.kernels)
+    make_home(home)
+    earlier = (stick and kit_in(stick)) or kit_in(kept_kit(home))
+    systems = systems_named(
+        wish.systems or [each for each in (earlier.systems if earlier else ()) if each in SYSTEMS] or ["all"]
+    )
+    models = find_models(wish.models, systems, home, api_key)
+    if stick:
+        _claim(stick)
+    extras = {*(wish.extras if wish.systems or not earlier else (*wish.extras, *earlier.extras))}
+    extras |= extras_for(each.card for each in models if each.card)
+    with _only_writer(home):
+        software = _software(wish, systems, extras, home)
+        _confirm(software, models, stick, is_confirmed=wish.is_confirmed)
+        exports = pull_models(models, home, api_key)
+        if not extras >= (needed := extras_for(each.manifest.info.card for each in exports)):
+            software = _software(wish, systems, extras | needed, home)
+        with writing_to(kept_kit(home)):
+            contents = make_kit(software, kept_kit(home), wheels) if isinstance(software, KitPlan) else software
+        if stick:
+            with writing_to(stick):
+                _write(contents, exports, stick, home)
+                _write_join_code(stick, home, is_wanted=wish.has_join_code)
+    for system, text in contents.lacks:
+        warn(f"{SYSTEMS[system].title}: {text}")
+    for text in (text for model in exports for text in model_warnings(model, contents)):
+        warn(text)
+    return contents
+
+
+def _release_wheels(named: Sequence[Path]) -> list[Path]:
+    """The wheels that `--kernels` names, and those that `scripts/wheel` has made in this clone."""
+    wheels = list[Path]()
+    for path in named:
+        found = sorted(path.glob("meshinfer-*.whl")) if path.is_dir() else [path]
+        if not (found and all(map(zipfile.is_zipfile, found))):
+            raise BadInput(f"--kernels {path} is no intact wheel", expected="a wheel of meshinfer, or a folder of them")
+        wheels += found
+    return [*wheels, *filter(zipfile.is_zipfile, Path(meshinfer.__file__).parents[1].glob("dist/meshinfer-*.whl"))]
+
+
+def _software(wish: KitWish, systems: Sequence[KitSystem], extras: set[str], home: Path) -> KitPlan | KitContents:
+    """The kept kit if it will do, and otherwise the plan of a new one."""
+    kept = kit_in(kept_kit(home))
+    has_systems = kept and kept.build == build_version() and {each.name for each in systems} <= {*kept.systems}
+    if kept and has_systems and extras <= {*kept.extras} and not wish.names_software:
+        return kept
+    try:
+        return plan_kit(systems, sorted(extras))
+    except PeerLost as error:
+        if not (kept and has_systems and {*wish.extras} <= {*kept.extras}):
+            raise
+        warn(f"This laptop's kit is used as it is, because {error.what}.")
+        return kept
+
+
+def _claim(stick: Path) -> None:
+    """Raise unless the folder can be written, and none of the user's files would be replaced."""
+    with writing_to(stick):
+        stick.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=stick).close()
+        if not _is_kit(stick):
+            ours = PLAIN_FILES if is_plain_share(stick) else ()
+            names = (*SCRIPTS, LISTING, SOFTWARE, MODELS, JOIN_CODE)
+            if taken := [name for name in names if name not in ours and (stick / name).exists()]:
+                raise not_ours(stick, taken[0])
+
+
+def _confirm(
+    software: KitPlan | KitContents, models: Sequence[NamedModel], stick: Path | None, *, is_confirmed: bool
+) -> None:
+    """Show the sizes, and ask a user at a terminal before anything is downloaded."""
+    if isinstance(software, KitPlan):
+        rows = [(each.title, software.size_bytes([each])) for each in software.systems]
+        software_bytes = software.size_bytes(software.systems)
+    else:
+        rows = [
+            (SYSTEMS[name].title, sum(f.size_bytes for f in software.files if name in f.systems))
+            for name in software.systems
+        ]
+        software_bytes = sum(file.size_bytes for file in software.files)
+    table, total_bytes = Table("KIT", "SIZE", "", right=("SIZE",), folds=("",)), software_bytes
+    for title, size_bytes in rows:
+        table.add_row(title, format_bytes(size_bytes), f"with {', '.join(software.extras)}" if software.extras else "")
+    for model in {each.what: each for each in models}.values():
+        size = format_bytes(model.size_bytes) if model.size_bytes else "unknown"
+        table.add_row(printable(model.typed), size, "" if model.card else "is pulled first")
+        total_bytes += model.size_bytes
+    table.add_row("in all", format_bytes(total_bytes), "the systems share some files" if len(rows) > 1 else "")
+    err.print(table, crop=False)
+    if isinstance(software, KitPlan) and CUDA not in software.extras and list(software.systems) != [MACOS]:
+        err.print("For NVIDIA GPUs, `--extra cuda` adds about 2 GB for each system.", style="dim", soft_wrap=True)
+    if stick:
+        with writing_to(stick):
+            present_bytes = sum(size for name in (SOFTWARE, MODELS) for size in sizes_below(stick / name))
+            require_space(stick, total_bytes - present_bytes, "the kit")
+    downloads = isinstance(software, KitPlan) or not all(each.card for each in models)
+    if downloads and not is_confirmed and can_ask() and not typer.confirm("Make this kit?", default=True, err=True):
+        raise Refused("no kit was made")
+
+
+def _write(contents: KitContents, models: Sequence[ModelToExport], stick: Path, home: Path) -> None:
+    folders = {model: stick / MODELS / model.folder_name for model in models}
+    need_bytes = contents.missing_bytes(stick) + sum(model.missing_bytes(folder) for model, folder in folders.items())
+    require_space(stick, need_bytes, "the kit")
+    (stick / SOFTWARE).mkdir(exist_ok=True)
+    (stick / _MARK).touch()
+    remove_plain_share(stick)
+    with bars() as show:
+        KitSource(str(kept_kit(home))).copy_kit(
+            contents, stick, lambda done, total: show(Progress("writing the software", done, total, "copying"))
+        )
+    for model, folder in folders.items():
+        folder.mkdir(parents=True, exist_ok=True)
+        if holds_other_files(folder, model.model_id):
+            raise Refused(f"{folder} has files that are no export of {model.model_id}", do="move them away")
+        model.write(home, folder, always_cuts=True)
+    for folder in (stick, *(stick / SOFTWARE).rglob("*/"), *stick.glob(MODELS)):
+        sync(folder)
+    if others := [
+        each.name for each in sorted(stick.glob(f"{MODELS}/*")) if is_export(each) and each not in folders.values()
+    ]:
+        text = f"The kit still has the models of earlier runs: {', '.join(others)}. To remove one, delete its folder in {stick / MODELS}."
+        err.print(printable(text), markup=False, soft_wrap=True)
+
+
+def _write_join_code(stick: Path, home: Path, *, is_wanted: bool) -> None:
+    if not is_wanted:
+        if (stick / JOIN_CODE).exists():
+            (stick / JOIN_CODE).write_bytes(b"")
+            remove(stick / JOIN_CODE)
+            warn(
+                "The join code of an earlier run was deleted from the kit. Recovery tools may still find it on the stick."
+            )
+        return
+    mesh = load_or_make(home, key_file=settings_of(home).mesh_key_file)
+    remember(home, mesh)
+    assert mesh.code is not None
+    (stick / JOIN_CODE).write_bytes(f"{mesh.code.reveal()}\r\n".encode())
+    sync(stick / JOIN_CODE)
+    warn(
+        f"{stick / JOIN_CODE} has the join code. Anybody who reads it can join the mesh, and see its conversations. "
+        "Keep the stick safe. If it is lost, `meshinfer remove` of any laptop changes the code."
+    )
+
+
+@contextmanager
+def _only_writer(home: Path) -> Generator[None]:
+    try:
+        lock = filelock.FileLock(home / "kit.lock", timeout=0).acquire()
+    except filelock.Timeout:
+        raise Refused("another `meshinfer share` is making or copying a kit", do="wait for its end") from None
+    with lock:
+        yield

@@ -1,0 +1,219 @@
+"""The list of a kit's files, and verified copies of them from a folder or from another laptop.
+
+`kit.txt` has one record on each line, so that the shell scripts can read it:
+
+    kit FORMAT BUILD
+    extra NAME
+    file SHA256 SIZE ROLE SYSTEMS PATH
+    lack SYSTEM TEXT
+    end SHA256                             of all lines before
+
+Models and the join code are never listed. So whatever passes a kit on by this list leaves them out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import os
+import re
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Literal, cast, get_args
+from urllib import request
+from urllib.parse import quote
+
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
+
+LISTING, SOFTWARE, MODELS, JOIN_CODE = "kit.txt", "software", "models", "join-code.txt"
+FINISHED = "finished"
+"""An installer requests this path last, so that the serving laptop can say that it is done."""
+_FORMAT = 1
+_CHUNK_BYTES = 1024 * 1024
+_SILENCE_SECONDS = 60.0
+_PATH = re.compile(r"(\w[\w.+!-]*/)*\w[\w.+!-]*", re.ASCII)
+_WEB = request.build_opener(request.ProxyHandler({}))
+
+KitRole = Literal["script", "python", "program", "package", "cuda", "llama"]
+"""`program` is meshinfer's wheel. A wheel of `cuda` or `llama` is installed only if it works on the laptop."""
+
+
+@dataclass(frozen=True, slots=True)
+class KitFile:
+    path: str
+    size_bytes: int
+    sha256: str
+    role: KitRole
+    systems: tuple[str, ...]
+
+    def is_in(self, directory: Path) -> bool:
+        """Whether the folder has this file, intact."""
+        with suppress(OSError), (directory / self.path).open("rb") as file:
+            is_whole = os.fstat(file.fileno()).st_size == self.size_bytes
+            return is_whole and hashlib.file_digest(file, "sha256").hexdigest() == self.sha256
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class KitContents:
+    build: str
+    """The `build_version` of its meshinfer."""
+    files: tuple[KitFile, ...]
+    extras: tuple[str, ...] = ()
+    lacks: tuple[tuple[str, str], ...] = ()
+    """Each is a system, and what it loses with the remedy."""
+
+    @property
+    def systems(self) -> list[str]:
+        return [system for file in self.files if file.role == "python" for system in file.systems]
+
+    def missing_bytes(self, directory: Path) -> int:
+        """How much a copy in this folder still takes, judged by sizes alone."""
+        paths = ((file.size_bytes, directory / file.path) for file in self.files)
+        return sum(size for size, path in paths if not (path.is_file() and path.stat().st_size == size))
+
+    def encode(self) -> bytes:
+        lines = [f"kit {_FORMAT} {self.build}", *(f"extra {name}" for name in self.extras)]
+        lines += [f"file {f.sha256} {f.size_bytes} {f.role} {','.join(f.systems)} {f.path}" for f in self.files]
+        lines += [f"lack {system} {' '.join(text.split())}" for system, text in self.lacks]
+        text = "".join(f"{line}\n" for line in lines).encode()
+        return text + f"end {hashlib.sha256(text).hexdigest()}\n".encode()
+
+    @classmethod
+    def decode(cls, content: bytes, where: str) -> KitContents:
+        """Raises BadInput if the list is damaged, or of a later format."""
+        text, _, digest = content.rpartition(b"end ")
+        if hashlib.sha256(text).hexdigest().encode() != digest.strip():
+            raise _damaged(where)
+        try:
+            (_, version, build), *records = (line.split(" ", 2) for line in text.decode().splitlines())
+            if int(version) > _FORMAT:
+                raise BadInput(f"a later release of meshinfer has written {where}", do="install from that kit first")
+            files = tuple(_parse_file(*fields) for kind, *fields in records if kind == "file")
+            extras = tuple(fields[0] for kind, *fields in records if kind == "extra")
+            return cls(build, files, extras, tuple((each[1], each[2]) for each in records if each[0] == "lack"))
+        except (ValueError, IndexError, TypeError) as error:
+            raise _damaged(where) from error
+
+
+def _parse_file(sha256: str, rest: str) -> KitFile:
+    size, role, systems, path = rest.split(" ")
+    is_software = path.startswith(f"{SOFTWARE}/") or (role == "script" and "/" not in path and path != JOIN_CODE)
+    if not (_PATH.fullmatch(path) and is_software and role in get_args(KitRole)):
+        raise ValueError(path)
+    return KitFile(path, int(size), sha256, cast("KitRole", role), tuple(systems.split(",")))
+
+
+def kept_kit(home: Path) -> Path:
+    """The folder of the kit that this laptop has last made, or was last installed from."""
+    return home / "kit"
+
+
+def kit_in(directory: Path) -> KitContents | None:
+    """The kit in a folder; None if it has none that can be read."""
+    with suppress(MeshinferError):
+        return KitSource(str(directory)).contents()
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class KitSource:
+    """A kit's folder, or the address at which `meshinfer share` serves it."""
+
+    place: str
+
+    @property
+    def directory(self) -> Path | None:
+        return None if self.place.startswith("http://") else Path(self.place)
+
+    def contents(self) -> KitContents:
+        return KitContents.decode(b"".join(self._read(LISTING)), self._named(LISTING))
+
+    def copy(self, files: Sequence[KitFile], directory: Path, report: Callable[[int, int], None]) -> None:
+        """Copy the files that `directory` lacks, and verify them. `report` gets the bytes so far, and of all.
+
+        Raises:
+            BadInput: a file is damaged. Refused: the source is gone. OSError: `directory` cannot be written.
+        """
+        total_bytes, done_bytes = sum(file.size_bytes for file in files), 0
+        for file in files:
+            if not file.is_in(directory):
+                with _replacing(directory / file.path) as copy:
+                    digest, size_bytes = hashlib.sha256(), 0
+                    for chunk in self._read(file.path):
+                        if (size_bytes := size_bytes + len(chunk)) > file.size_bytes:
+                            break
+                        digest.update(chunk)
+                        copy.write(chunk)
+                        report(done_bytes + size_bytes, total_bytes)
+                    if (size_bytes, digest.hexdigest()) != (file.size_bytes, file.sha256):
+                        raise _damaged(self._named(file.path))
+            report(done_bytes := done_bytes + file.size_bytes, total_bytes)
+
+    def copy_kit(self, contents: KitContents, directory: Path, report: Callable[[int, int], None]) -> None:
+        """Make `directory` a copy of the kit. An earlier kit there stays usable until the new software is complete."""
+        self.copy([file for file in contents.files if file.role != "script"], directory, report)
+        self.copy([file for file in contents.files if file.role == "script"], directory, lambda _done, _total: None)
+        publish_kit(contents, directory)
+
+    def say_finished(self) -> None:
+        if self.directory is None:
+            with suppress(MeshinferError):
+                list(self._read(FINISHED))
+
+    def _named(self, path: str) -> str:
+        return str(self.directory / path) if self.directory else f"{path} of the other laptop's kit"
+
+    def _read(self, path: str) -> Iterator[bytes]:
+        try:
+            with self._open(path) as file:
+                while chunk := file.read(_CHUNK_BYTES):
+                    yield chunk
+                if getattr(file, "length", 0):  # http.client reports no error for a response that ends early
+                    raise ConnectionResetError(0, "the connection has ended")
+        except (OSError, http.client.HTTPException) as error:
+            if self.directory and isinstance(error, FileNotFoundError) and os.path.exists(self.directory / LISTING):  # noqa: PTH110 - never raises
+                raise _damaged(self._named(path), "missing") from error
+            reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
+            do = "connect the stick" if self.directory else "check that `meshinfer share` still runs there"
+            raise Refused(f"{self._named(path)} cannot be read ({reason})", do=f"{do}, and run this again") from error
+
+    def _open(self, path: str) -> IO[bytes]:
+        if self.directory:
+            return (self.directory / path).open("rb")
+        return _WEB.open(f"{self.place}/{quote(path)}", timeout=_SILENCE_SECONDS)
+
+
+def publish_kit(contents: KitContents, directory: Path) -> None:
+    """Write the list of a folder whose files are complete, and delete the software that it does not name."""
+    with _replacing(directory / LISTING) as listing:
+        listing.write(contents.encode())
+    listed = {directory / file.path for file in contents.files}
+    for path in sorted((directory / SOFTWARE).rglob("*"), reverse=True):
+        with suppress(OSError):  # a folder that is not empty
+            if path.is_dir():
+                path.rmdir()
+            elif path not in listed:
+                path.unlink()
+
+
+@contextmanager
+def _replacing(path: Path) -> Generator[IO[bytes]]:
+    """Yield a new file, which replaces `path` once it is on the disk."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    unfinished = path.with_name(f"{path.name}.part")
+    try:
+        with unfinished.open("wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.replace(path)
+    finally:
+        with suppress(OSError):
+            unfinished.unlink()
+
+
+def _damaged(where: str, state: str = "damaged") -> BadInput:
+    return BadInput(f"{where} is {state}", do="write the kit again with `meshinfer share`, which repairs it")

@@ -1,0 +1,300 @@
+"""Installs meshinfer from a kit. The kit's scripts unpack its Python, and run `main` from meshinfer's wheel.
+
+    ENVIRONMENT.new    is built and tried first, so a failure leaves the installed release as it is
+    ENVIRONMENT        is then replaced by two renames. Its path never changes, because services record it
+
+The new environment runs `cli.share.kit.setup` twice: for the engines before the renames, and for the home afterwards.
+"""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import importlib
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+import venv
+import warnings
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
+from importlib import metadata
+from pathlib import Path
+
+from meshinfer.base.errors import MeshinferError, NoRoom, Refused
+from meshinfer.base.units import MIB, format_bytes
+from meshinfer.system.kit.contents import LISTING, KitContents, KitFile, KitSource
+from meshinfer.system.windows.installation import Installation, add_to_user_path, say
+
+_IS_WINDOWS = sys.platform == "win32"
+_SETUP = "meshinfer.cli.share.kit.setup"
+_MARK = ".meshinfer-made"
+_OF_ENVIRONMENT = {"bin", "etc", "include", "lib", "lib64", "scripts", "share", "pyvenv.cfg", ".gitignore"}
+"""In lower case. Other entries of an environment are the user's, and move to its successor."""
+_UNPACKED_FACTOR = 5
+"""The disk space that an installation takes at its peak, as a multiple of its wheels' size."""
+_RENAME_SECONDS = 10.0
+"""How long a rename is repeated on Windows, where a virus scanner holds new files open."""
+
+
+def this_system() -> str:
+    """The name of this laptop's system in a kit."""
+    if _IS_WINDOWS:
+        return "windows"
+    if sys.platform == "darwin":
+        return "macos"
+    return "linux-arm" if platform.machine() == "aarch64" else "linux"
+
+
+def _install(environment: Path, source: KitSource, scratch: Path, options: Sequence[str]) -> None:
+    """`scratch` has the kit's list, which the script has verified, and the files that the script has fetched."""
+    contents, system = KitContents.decode((scratch / LISTING).read_bytes(), f"{source.place}/{LISTING}"), this_system()
+    new, old = (environment.with_name(environment.name + suffix) for suffix in (".new", ".old"))
+    _finish_replacing(environment, old)
+    if environment.exists() and any(environment.iterdir()) and not _is_ours(environment):
+        raise Refused(
+            f"meshinfer did not make {environment}, so it stays as it is", do="move it away, and run this again"
+        )
+    files = [file for file in contents.files if system in file.systems and file.role != "script"]
+    shutil.rmtree(new, ignore_errors=True)
+    need_bytes = _UNPACKED_FACTOR * sum(file.size_bytes for file in files if file.role in ("program", "package"))
+    if need_bytes > (free_bytes := shutil.disk_usage(scratch).free):
+        what = f"the installation needs {format_bytes(need_bytes)} in {environment.parent}"
+        raise NoRoom(f"{what}, which has {format_bytes(free_bytes)} free", do="free some space, and run this again")
+    with _progress("Copying meshinfer") as report:
+        source.copy([file for file in files if file.role != "cuda"], scratch, report)
+    say(f"Installing meshinfer {contents.build} in {environment}")
+    earlier_python = _python_of(environment)
+    try:
+        _build(new, environment, _fitting(files, scratch))
+        _keep_cuda_build(environment, new)
+        if _run_setup(new, "engines", source.place, scratch, environment):
+            raise Refused("the new installation does not work (see above), so nothing was changed")
+        if _IS_WINDOWS:
+            Installation(environment.parent).replace(lambda: _replace(environment, new, old))
+        else:
+            _replace(environment, new, old)
+    finally:
+        shutil.rmtree(new, ignore_errors=True)
+    # The earlier Python stays until the next update, because an agent may still run on it.
+    for python in Path(sys.base_prefix).parent.glob("python-*"):
+        if re.fullmatch(r"python-[0-9a-f]{12}", python.name) and python not in (Path(sys.base_prefix), earlier_python):
+            shutil.rmtree(python, ignore_errors=True)
+    sys.exit(_run_setup(environment, "home", source.place, scratch, _provide_command(environment), *options))
+
+
+def _is_ours(environment: Path) -> bool:
+    """Other installers of meshinfer leave the mark too, or these options of `venv`."""
+    with suppress(OSError):
+        config = (environment / "pyvenv.cfg").read_bytes()
+        return (environment / _MARK).exists() or b" --without-pip" in config or b" --clear " in config
+    return (environment / _MARK).exists()
+
+
+def _python_of(environment: Path) -> Path | None:
+    """The folder of an environment's Python."""
+    with suppress(OSError, ValueError):
+        if home := re.search(r"^home = (.*)", (environment / "pyvenv.cfg").read_text(encoding="utf-8"), re.MULTILINE):
+            return Path(home[1]) if _IS_WINDOWS else Path(home[1]).parent
+    return None
+
+
+def _paths(environment: Path) -> dict[str, str]:
+    return sysconfig.get_paths("venv", dict.fromkeys(("base", "platbase", "installed_base"), str(environment)))
+
+
+def _program(environment: Path, name: str) -> Path:
+    return Path(_paths(environment)["scripts"], name + ".exe" * _IS_WINDOWS)
+
+
+def _fitting(files: Sequence[KitFile], scratch: Path) -> list[Path]:
+    """The best wheel of each package for this laptop. MLX has one for each release of macOS."""
+    wheels = [scratch / file.path for file in files if file.role in ("program", "package")]
+    sys.path += [str(wheel) for wheel in wheels if wheel.name.startswith(("installer-", "packaging-"))]
+    ranks = {tag: rank for rank, tag in enumerate(importlib.import_module("packaging.tags").sys_tags())}
+    parse, by_package = (
+        importlib.import_module("packaging.utils").parse_wheel_filename,
+        dict[str, list[tuple[int, Path]]](),
+    )
+    for wheel in wheels:
+        name, _, _, tags = parse(wheel.name)
+        by_package.setdefault(name, []).extend((ranks[tag], wheel) for tag in tags if tag in ranks)
+    if unfit := [name for name, ranked in by_package.items() if not ranked]:
+        raise Refused(
+            f"this system ({platform.platform()}) is too old for {', '.join(unfit)}",
+            do="meshinfer needs macOS 14, Debian 12, Ubuntu 22.04, or a later system",
+        )
+    return [min(ranked)[1] for ranked in by_package.values()]
+
+
+def _build(new: Path, environment: Path, wheels: Sequence[Path]) -> None:
+    """Make an environment in `new`, whose commands work once it is renamed to `environment`."""
+    installer, sources, destinations = map(
+        importlib.import_module, ("installer", "installer.sources", "installer.destinations")
+    )
+    venv.create(new, symlinks=not _IS_WINDOWS)
+    (new / _MARK).touch()
+    paths = _paths(new)
+    for script in Path(paths["scripts"]).glob("[Aa]ctivate*"):  # they name `new`
+        script.unlink()
+    for wheel in wheels:
+        destination = destinations.SchemeDictionaryDestination(
+            {**paths, "headers": paths["include"]},
+            str(_program(environment, "python")),
+            "win-amd64" if _IS_WINDOWS else "posix",
+            overwrite_existing=True,  # MLX's packages share files
+        )
+        with sources.WheelFile.open(wheel) as opened, warnings.catch_warnings(action="ignore"):  # about stray bytecode
+            installer.install(opened, destination, {"INSTALLER": b"meshinfer\n"})
+
+
+def _keep_cuda_build(environment: Path, new: Path) -> None:
+    """Take MLX's CUDA build over from the installed environment, if it is of the new MLX. Most kits lack its 2 GB."""
+    target = Path(_paths(new)["purelib"])
+    places = [
+        str(each) for pattern in ("Lib/site-packages", "lib/*/site-packages") for each in environment.glob(pattern)
+    ]
+    packages = [each for each in metadata.distributions(path=places) if re.match(r"mlx.cuda|nvidia", each.name or "")]
+    mlx = {each.version for each in metadata.distributions(name="mlx", path=[str(target)])}
+    if any(each.name.startswith("mlx") and each.version in mlx for each in packages):
+        for file in (file for each in packages for file in each.files or () if ".." not in file.parts):
+            if (present := Path(file.locate())).is_file():
+                (target / file).parent.mkdir(parents=True, exist_ok=True)
+                (target / file).unlink(missing_ok=True)
+                try:
+                    os.link(present, target / file)
+                except OSError:
+                    shutil.copy2(present, target / file)
+
+
+def _run_setup(environment: Path, *arguments: str | Path) -> int:
+    return subprocess.call([_program(environment, "python"), "-P", "-m", _SETUP, *arguments])
+
+
+def _replace(environment: Path, new: Path, old: Path) -> None:
+    if hasattr(os, "sync"):  # otherwise a power cut could leave the new name with empty files
+        os.sync()
+    try:
+        if environment.exists():
+            _rename(environment, old)
+        _rename(new, environment)
+    finally:
+        _finish_replacing(environment, old)
+
+
+def _finish_replacing(environment: Path, old: Path) -> None:
+    """Delete a replaced environment except the user's files, or restore it if its successor has not arrived."""
+    if not (old.is_dir() and _is_ours(old)):
+        return
+    if not environment.exists():
+        _rename(old, environment)
+        return
+    for entry in old.iterdir():
+        if entry.name.lower() not in _OF_ENVIRONMENT and not entry.name.startswith(".meshinfer-"):
+            entry.replace(environment / entry.name)
+    (old / _MARK).touch()  # it is deleted last, so that the next run completes an interrupted deletion
+    for folder in filter(Path.is_dir, old.iterdir()):
+        shutil.rmtree(folder, ignore_errors=True)
+    if not any(each.is_dir() for each in old.iterdir()):
+        shutil.rmtree(old, ignore_errors=True)
+
+
+def _rename(source: Path, target: Path) -> None:
+    for _ in range(int(_RENAME_SECONDS * 2) if _IS_WINDOWS else 0):
+        with suppress(PermissionError):
+            source.rename(target)
+            return
+        time.sleep(0.5)
+    source.rename(target)
+
+
+def _provide_command(environment: Path) -> str:
+    """Put `meshinfer` on the PATH of new terminals. Returns what the user types for it in the present one."""
+    program = _program(environment, "meshinfer")
+    if _IS_WINDOWS:
+        add_to_user_path(str(environment.parent / "bin"))
+        return "meshinfer"
+    link = Path.home() / ".local" / "bin" / "meshinfer"
+    try:
+        if link.exists() and not link.is_symlink():  # another program's file
+            return shlex.quote(str(program))
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(program)
+        if str(link.parent) not in os.get_exec_path():
+            _extend_path_in_profile()
+    except OSError:
+        return shlex.quote(str(program))
+    return "meshinfer" if shutil.which("meshinfer") == str(link) else "~/.local/bin/meshinfer"
+
+
+def _extend_path_in_profile() -> None:
+    shell = Path(os.environ.get("SHELL", "")).name
+    profiles = {"zsh": ".zshrc", "bash": ".bash_profile" if sys.platform == "darwin" else ".bashrc"}
+    profile = Path.home() / (".config/fish/config.fish" if shell == "fish" else profiles.get(shell, ".profile"))
+    line = b'export PATH="$PATH:$HOME/.local/bin" # for meshinfer\n'
+    if not (profile.exists() and line in profile.read_bytes()):
+        with suppress(OSError), profile.open("ab") as file:
+            file.write(b"\n" + line)
+            say(f"Added ~/.local/bin to the PATH in {profile}")
+
+
+@contextmanager
+def _progress(what: str) -> Generator[Callable[[int, int], None]]:
+    shown_bytes = 0
+
+    def report(done_bytes: int, total_bytes: int) -> None:
+        nonlocal shown_bytes
+        if sys.stdout.isatty() and (done_bytes >= shown_bytes + MIB or done_bytes == total_bytes):
+            shown_bytes = done_bytes
+            sys.stdout.write(f"\r{what}: {done_bytes / total_bytes:.0%} of {format_bytes(total_bytes)}")
+            sys.stdout.flush()
+
+    try:
+        yield report
+    finally:
+        say("" if shown_bytes else what)
+
+
+@contextmanager
+def _only_installer(environment: Path) -> Generator[None]:
+    """Refuse a second installer, as after a second double click. Both would build in one folder."""
+    with environment.with_name(f".{environment.name}.lock").open("wb") as lock:
+        try:
+            if sys.platform == "win32":
+                importlib.import_module("msvcrt").locking(lock.fileno(), 2, 1)  # LK_NBLCK
+            else:
+                os.lockf(lock.fileno(), os.F_TLOCK, 0)
+        except (BlockingIOError, PermissionError):
+            raise Refused("another installation of meshinfer is running", do="wait for its end") from None
+        yield
+
+
+def main() -> None:
+    """The arguments are the environment, the kit's folder or address, the scratch folder, and the user's options."""
+    environment, place, scratch, *options = sys.argv[1:]
+    parser = argparse.ArgumentParser("install", description="Install meshinfer from this kit, or update it.")
+    parser.add_argument("--no-models", action="store_true", help="copy no model; the mesh sends what this laptop runs")
+    parser.add_argument("--no-keep", action="store_true", help="keep no copy of the kit for other laptops")
+    parser.parse_args(options)
+    for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON"))]:
+        del os.environ[name]
+    sys.stdout.reconfigure(errors="replace")  # pyright: ignore[reportAttributeAccessIssue]
+    try:
+        with _only_installer(Path(environment)):
+            _install(Path(environment), KitSource(place), Path(scratch), options)
+    except MeshinferError as error:
+        sys.exit(str(error))
+    except OSError as error:
+        do = (
+            "Free some space, and run this again." if error.errno in (errno.ENOSPC, errno.EDQUOT) else "Run this again."
+        )
+        sys.exit(f"meshinfer cannot be installed: {error}. {do}")
+    except KeyboardInterrupt:
+        sys.exit("Interrupted. Run this again to complete the installation.")
