@@ -66,7 +66,7 @@ def _compile_kernels(processor: str) -> None:
                 "mlx": Path(scratch, Target(level, mlx).compiled.name),
                 "llama": Path(scratch, library_name(level, ".so")),
             }
-            compile_with_mlx_wheel(level, mlx, compiler, libraries["mlx"])
+            compile_with_mlx_wheel(mlx, level, compiler, libraries["mlx"])
             compile_level(level, compiler, libraries["llama"])
             for engine, library in libraries.items():
                 if needed := too_new(library.read_bytes()):

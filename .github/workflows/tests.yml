@@ -55,6 +55,21 @@ jobs:
         if: ${{ !cancelled() }} # its report helps most when the tests have failed
         run: .venv/bin/meshinfer doctor --self-test
 
+  macos-kit:
+    name: macOS, installation from a kit
+    runs-on: macos-15
+    continue-on-error: ${{ github.ref_type == 'tag' }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - name: Make a kit, install from it without that Python, and ask its model
+        run: ./scripts/test tests/e2e/commands/test_kit.py
+
   windows:
     name: Windows, ${{ matrix.name }}
     strategy:
@@ -106,3 +121,11 @@ jobs:
       - run: powershell -ExecutionPolicy Bypass -File scripts\install.ps1
       - name: Self-test
         run: '& "$env:LOCALAPPDATA\Programs\meshinfer\bin\meshinfer.exe" doctor --self-test'
+      - name: Update from a kit
+        if: ${{ !cancelled() }}
+        shell: cmd
+        run: |
+          set "PATH=%PATH%;%LOCALAPPDATA%\Programs\meshinfer\bin"
+          meshinfer share --for windows --model smollm2-135m --to "%RUNNER_TEMP%\a kit" || exit /b 1
+          call "%RUNNER_TEMP%\a kit\install.cmd" <nul || exit /b 1
+          meshinfer run smollm2-135m "What is the name of the capital of France?" --max-tokens 8

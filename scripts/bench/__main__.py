@@ -75,6 +75,7 @@ SECTIONS = {
     "growth": Section("growth", ""),
     "idle": Section("idle", "--nodes 2 --seats 2 --warm-up 30 --seconds 5 --rounds 1"),
     "first-answer": Section("first_answer --installed --rounds 1"),
+    "kit": Section("kit", "--rounds 1 --only import"),
     "guest-flood": Section("guest_flood", "--only documents --seconds 10"),
     "wine": Section("wine_stage"),
 }

@@ -71,7 +71,8 @@ def test_an_import_is_the_same_model_and_needs_no_engine(folder: Path, source: M
 
 
 def test_an_export_is_an_ordinary_model_directory(tmp_path: Path, source: ModelStore, target: ModelStore):
-    assert export_model(source, TINY, folder := tmp_path / "whole", ProgressObserver()) == []
+    folder = tmp_path / "whole"
+    assert export_model(source, TINY, folder, ProgressObserver()) == []
     assert pull(str(folder / WEIGHTS), target, ignore).card.model_id == TINY
     (folder / DESCRIPTION).unlink()
     assert pull(str(folder), target, ignore, "plain", describe=describe_tiny).files == source.info(TINY).files
@@ -107,7 +108,7 @@ def test_every_damaged_file_is_named_and_a_second_export_repairs_it(
 
 
 def test_an_import_continues_after_the_stick_was_pulled(folder: Path, target: ModelStore):
-    away, first_part = folder.with_name("away"), sorted(folder.glob(f"{WEIGHTS}.part1of*"))[0].name
+    away, first_part = folder.with_name("away"), next(folder.glob(f"{WEIGHTS}.part1of*")).name
 
     def pull_the_stick(_: Progress) -> None:
         staged = target.partial(TINY).files / WEIGHTS

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Generator, Sequence
@@ -55,7 +56,7 @@ def _output(process: subprocess.Popen[str], code: int) -> str:
     finally:
         process.kill()
     reader.join(1)
-    print(output := "".join(lines))
+    sys.stdout.write(output := "".join(lines))
     assert process.returncode == code, output[-4000:]
     return output
 

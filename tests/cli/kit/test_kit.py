@@ -220,7 +220,8 @@ def test_a_failing_stick_keeps_its_earlier_kit(
 def test_a_stick_that_is_too_small_is_refused_before_anything_is_written(
     home: Path, stick: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _, real=shutil.disk_usage(home): real._replace(free=1000))
+    nearly_full = shutil.disk_usage(home)._replace(free=1000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: nearly_full)
     assert "the kit needs" in run(home, "share", "--to", stick, code=1)
     assert not any(stick.iterdir())
 

@@ -192,13 +192,12 @@ def _download_all(downloads: Collection[KitDownload], software: Path) -> None:
         what, phase = (pause, "waiting") if pause else ("downloading the kit's software", "downloading")
         show(Progress(what, min(sum(done_bytes.values()), total_bytes), total_bytes, phase))
 
+    def fetch(download: KitDownload) -> None:
+        _download(client, download, _path_of(download, software), partial(report, download))
+
     with open_client() as client, bars() as show, ThreadPoolExecutor(_CONNECTIONS) as pool:
         try:
-            list(
-                pool.map(
-                    lambda each: _download(client, each, _path_of(each, software), partial(report, each)), downloads
-                )
-            )
+            list(pool.map(fetch, downloads))
         finally:
             has_ended = True
             pool.shutdown(cancel_futures=True)

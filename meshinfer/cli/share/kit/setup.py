@@ -34,7 +34,6 @@ from meshinfer.cli.engine.kernels import provide_kernels
 from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import err, printable, use_any_encoding, warn
-from meshinfer.cli.replaced_environment import restore_extras
 from meshinfer.cli.share.kit.systems import WINDOWS
 from meshinfer.config import default_home
 from meshinfer.models.exports import ExportedModel, is_export, read_export
@@ -80,8 +79,8 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
         # The kernels are tried after the environment has its final path, on which they depend.
         variables = without_secrets() | {"MESHINFER_KERNELS": "off", nvidia.DEVICE_VARIABLE: nvidia.CPU}
         engine = run_tool(module_command("meshinfer.runner", "accelerator"), stderr=None, env=variables)
-        for lib in filter(Path.is_dir, (earlier / "lib", earlier / "Lib")):
-            restore_extras(lib)
+        if lib := next(filter(Path.is_dir, (earlier / "lib", earlier / "Lib")), None):
+            run_tool(module_command("meshinfer.cli.replaced_environment", str(lib)), stderr=None)
         if any(file.role == "llama" and system in file.systems for file in contents.files):
             try:
                 _say(
