@@ -190,8 +190,8 @@ class RequestSummary:
     waits_for: Annotated[str, sized(0, 1024)] = ""
     error: Annotated[str, sized(0, 1024)] = ""
     """Why the journal was aborted."""
-    has_result: bool = False
-    """Whether the request has ended without a failure. Release 0.8.0 leaves it False."""
+    has_result: bool | None = None
+    """Whether the request has ended without a failure. Release 0.8.0 does not say."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -167,7 +167,7 @@ class CopyLedger:
         nodes = dict.fromkeys((*others, copy.version.origin, *copy.holders, *sorted(copy.unlisted)))
         copy.holders = {node: HolderState() for node in [each for each in nodes if each != view.node_id][:MAX_HOLDERS]}
         copy.version = JournalVersion(epoch + 1, view.node_id, view.incarnation)
-        copy.is_origin, copy.has_resigned = True, False
+        copy.is_origin, copy.has_resigned, copy.successor = True, False, None
         self.doubted.pop(copy.request_id, None)
         journal.drop_unusable()
         if not journal.is_ended:
@@ -237,18 +237,17 @@ class CopyLedger:
         return _ack(copy, copy.journal.usable)
 
     def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
-        """Refuse an update for lack of room. If this node runs an earlier version, only one of the two may go on."""
+        """Refuse an update for lack of room. Of two origins, only one may remain."""
         self._drop_incoming(update.header.request_id)
         own = self.store.get(update.header.request_id)
         if not (own and own.is_origin and own.version < update.version):
             return _REFUSED
-        if not own.journal.is_ended:
-            own.is_origin = False
-            self.effects += CopyEffect("stop", own), CopyEffect("changed", own)
-            self.doubt(own)
-        elif own.journal.has_result and not update.is_ended:
+        if own.journal.has_result and not update.is_ended:
             self._take_over(own, update.version.epoch, view, (peer,))
             return JournalAck("outdated")
+        own.is_origin, own.successor, own.heard_at = False, peer, view.now
+        self.doubted.pop(own.request_id, None)
+        self.effects += CopyEffect("stop", own), CopyEffect("changed", own)
         return _REFUSED
 
     def not_saved(
@@ -275,7 +274,7 @@ class CopyLedger:
             own.unlisted = {own.version.origin, *own.holders} - {view.node_id, later.version.origin, *later.holders}
             own.version, own.journal, own.holders, own.released = later.version, later.journal, later.holders, 0
             own.touched_at, own.heard_at, own.waiting = later.touched_at, later.heard_at, later.waiting
-            own.is_origin = False
+            own.is_origin, own.successor = False, None
             self.doubted.pop(own.request_id, None)
             return own
         later.journal.close()
@@ -322,11 +321,11 @@ class CopyLedger:
         valid = (
             each for each in summaries if not (self.tombstones.covering(each.header) or privacy.forbids(each.header))
         )
-        ordered = sorted(valid, key=lambda each: (each.has_result, each.version, each.events))
+        ordered = sorted(valid, key=lambda each: (each.has_result is not False, each.version, each.events))
         return list({each.header.request_id: each for each in ordered}.values())
 
     def nodes_to_ask(self, copy: RequestCopy) -> set[NodeId]:
-        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & {copy.version.origin, *copy.holders}
+        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & {copy.origin, *copy.holders}
 
     def settle(
         self, copy: RequestCopy, others: Mapping[NodeId, HeldCopy], view: CopyView, *, is_origin_silent: bool
@@ -335,14 +334,14 @@ class CopyLedger:
         origins = {node for node, each in others.items() if each.is_origin and each.version >= copy.version}
         if copy.is_origin or origins:
             # A later origin has just been asked to send its version, which replaces this one.
-            if copy.is_origin or copy.version.origin in self.peers:
+            if copy.is_origin or copy.origin in self.peers:
                 self.doubted.pop(copy.request_id, None)
             staying = {node for node in origins & self._deputies() if others[node].can_take_over}
-            if view.is_departing and not copy.is_origin and copy.version.origin in staying:
+            if view.is_departing and not copy.is_origin and copy.origin in staying:
                 self._give_up(copy)
             return
         is_blind = view.is_resuming or (copy.heard_at == -math.inf and not view.has_met_peers)
-        if is_blind or view.is_leaving or (is_origin_silent and copy.version.origin in self.peers):
+        if is_blind or view.is_leaving or (is_origin_silent and copy.origin in self.peers):
             return
         ranks = {node: (each.version, each.usable, True) for node, each in others.items() if each.can_take_over}
         ranks[view.node_id] = copy.version, copy.journal.usable, not view.is_departing
@@ -360,8 +359,8 @@ class CopyLedger:
         for copy in self.store:
             if copy.is_origin:
                 self._follow_holders(copy, changed, view)
-            elif copy.version.origin in changed:
-                if copy.version.origin not in peers and not copy.journal.is_ended:
+            elif copy.origin in changed:
+                if copy.origin not in peers and not copy.journal.is_ended:
                     copy.waiting = Waiting("repairing", 0.0)
                     self.effects.append(CopyEffect("changed", copy))
                 self.doubt(copy)

@@ -406,7 +406,7 @@ class ReplicatedRequests(DetachedRequests):
                 for copy, version in asked[at : at + MAX_BATCH]:
                     if copy.version == version and not copy.is_dropped:
                         others = found.get(copy.request_id, {})
-                        ledger.settle(copy, others, view, is_origin_silent=version.origin in silent)
+                        ledger.settle(copy, others, view, is_origin_silent=copy.origin in silent)
                         self._act()
                 await trio.lowlevel.checkpoint()
 

@@ -76,6 +76,13 @@ class RequestCopy:
     """Whether the copy was dropped without a deletion, so that other nodes may still have the request."""
     is_own: bool = False
     """Whether this laptop's owner made the request here. Only such a copy stays on a laptop that is removed."""
+    successor: NodeId | None = None
+    """The origin of a later version, for which this node has stopped its own without having room for that one."""
+
+    @property
+    def origin(self) -> NodeId:
+        """The node that runs the request, as far as this one knows."""
+        return self.successor or self.version.origin
 
     @property
     def request_id(self) -> str:

@@ -141,7 +141,7 @@ class Leasing:
         silent: frozenset[NodeId] = frozenset()
         failures: list[str] = []
         error: type[NoRoom] = NoRoom
-        has_rival = False
+        was_refused = False
         for _ in range(MAX_PLANNINGS):
             planned_in = self._this_node.mesh.topology()
             plans, refusals = await candidates(silent)
@@ -158,7 +158,7 @@ class Leasing:
                         still_serving, epoch, candidate, begun_epoch, ahead_seconds, is_voluntary=is_voluntary
                     )
                 if tried.succeeded:
-                    tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair, has_rival)
+                    tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair, was_refused)
                 if tried.succeeded:
                     placed = Placed(instance_id, epoch, candidate.placement, tuple(refusals[:64]))
                     await self.wait_until_in_view(placed)  # so that the next request for this model finds it
@@ -176,7 +176,7 @@ class Leasing:
                 if tried.silent or tried.is_stale:
                     break
             else:
-                has_rival = True
+                was_refused = True
                 await self._await_rival(instance_id, plans, planned_in)
         for why in failures:
             log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
@@ -204,11 +204,11 @@ class Leasing:
         await wait_for_view(mesh, lambda: not committed(mesh.topology()) <= known, NEWS_SECONDS)
 
     async def _try(
-        self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool, has_rival: bool
+        self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool, was_refused: bool
     ) -> Tried:
         """Lease and commit all seats of `candidate`. If one refuses, release all of them.
 
-        With `has_rival`, the seats are leased in order. In parallel, two planners would each get their own node first,
+        If every plan `was_refused` before, the seats are leased in order. In parallel, two planners would each get their own node first,
         and refuse each other in every round.
 
         Raises:
@@ -222,7 +222,7 @@ class Leasing:
                 summary="the model could not be loaded again",
             )
         placement = candidate.placement
-        newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch, in_order=has_rival)
+        newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch, in_order=was_refused)
         if tried.succeeded:
             tried = await self._calls.commit_all(Placed(instance_id, epoch, placement))
         is_void = self._seats.is_deleted(instance_id, begun_epoch)

@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 
 SILENCE = (PeerLost, DeadlineExceeded)
 """Errors which mean that the node did not answer."""
+_ORDERED_SECONDS = 0.5
+"""After this long, the remaining nodes are asked in parallel. Raising it lets the first lease lapse before its commit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ class SeatCalls:
         answers: dict[int, LeaseAnswer] = {}
         placement = candidate.placement
 
-        async def lease(index: int) -> None:
+        async def lease(index: int, done: trio.Event) -> None:
             need_bytes = candidate.memory[index].need_bytes
             request = Lease(instance_id, epoch, placement, index, need_bytes, begun_epoch)
             try:
@@ -96,17 +98,17 @@ class SeatCalls:
                 answers[index] = LeaseAnswer(granted=False, why=str(error)[:2048])
                 if isinstance(error, SILENCE):
                     silent.add(placement.seats[index].node_id)
+            done.set()
 
-        indices = seats or range(len(placement.seats))
-        if in_order:
-            for index in sorted(indices, key=lambda each: placement.seats[each].node_id):
-                await lease(index)
-                if not answers[index].granted:
-                    break
-        else:
-            async with trio.open_nursery() as nursery:
-                for index in indices:
-                    nursery.start_soon(lease, index)
+        indices, deadline = seats or range(len(placement.seats)), trio.current_time() + _ORDERED_SECONDS
+        async with trio.open_nursery() as nursery:
+            for index in sorted(indices, key=lambda each: placement.seats[each].node_id) if in_order else indices:
+                nursery.start_soon(lease, index, done := trio.Event())
+                if in_order:
+                    with trio.move_on_at(deadline):
+                        await done.wait()
+                    if not all(each.granted for each in answers.values()):
+                        break
         refused = [(index, answer) for index, answer in sorted(answers.items()) if not answer.granted]
         why = "; ".join(f"{self._this_node.called(placement.seats[index].node_id)}: {a.why}" for index, a in refused)
         newest = max((answer.newest_epoch for answer in answers.values()), default=0)

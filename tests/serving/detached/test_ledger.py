@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -93,6 +94,25 @@ def test_one_of_two_origins_goes_on_without_room_for_both_versions(
     later = JournalUpdate(own.header, JournalVersion(2, NodeId("one")), (), 0, 9, 0, b"", size_bytes=size_bytes)
     assert (ledger.receive(NodeId("one"), later, VIEW, CopyPrivacy()).status, own.is_origin) == (status, is_origin)
     assert (own.version > later.version) == has_ended
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_origin_that_has_yielded_follows_its_successor(has_ended: bool):
+    ledger = ledger_of(CopyStore())
+    own = ledger.open(header_of("batch"), VIEW, is_copied=True)
+    if has_ended:
+        own.journal.end("cancelled")
+    later = JournalUpdate(own.header, JournalVersion(2, NodeId("one")), (), 0, 9, 0, b"", (b"part",), is_ended=True)
+    ledger.receive(NodeId("one"), later, VIEW, CopyPrivacy(), is_writable=False)
+    assert (own.is_origin, own.origin, ledger.doubted) == (False, "one", {})
+
+    view = replace(VIEW, has_met_peers=True)
+    ledger.settle(own, {}, view, is_origin_silent=True)
+    assert not own.is_origin
+    ledger.follow_peers({NodeId("other"): PEERS[NodeId("other")]}, view)
+    assert list(ledger.doubted) == ["batch"]
+    ledger.settle(own, {}, view, is_origin_silent=True)
+    assert (own.is_origin, own.origin) == (True, "own")
 
 
 def test_each_laptop_is_asked_before_a_copy_counts_as_the_only_one():
