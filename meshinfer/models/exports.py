@@ -29,7 +29,7 @@ from meshinfer.base.bounds import between
 from meshinfer.base.errors import BadInput, CorruptModel, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.models.disk import require_free
+from meshinfer.models.disk import paths_like, require_free
 from meshinfer.models.formats.filenames import MANIFEST, PIECES
 from meshinfer.models.formats.runnable import check_model
 from meshinfer.models.manifest import Manifest, Provenance, decode_manifest, encode_manifest, files_digest
@@ -94,6 +94,11 @@ def is_export(directory: Path) -> bool:
     return os.path.isfile(directory / DESCRIPTION)  # noqa: PTH113 - never raises
 
 
+def exports_in(directory: Path) -> list[Path]:
+    """The subfolders in which an export has begun."""
+    return [path.parent for path in paths_like(directory, f"*/{DESCRIPTION}")]
+
+
 def holds_other_files(directory: Path, model_id: ModelId) -> bool:
     """Whether a folder has anything but an export of this model, which may be unfinished or damaged."""
     if not is_export(directory):
@@ -130,7 +135,7 @@ def export_model(
 ) -> list[str]:
     """Write a stored model into `directory`, which must be empty or an export. Returns the files that were cut.
 
-    What is there already is compared, and rewritten from its first difference on. A large file is cut if the disk
+    What is there already is compared, and rewritten from its first difference on. Its earlier `records` stay. A large file is cut if the disk
     refuses it, or with `always_cuts`, for a folder that may be copied to FAT32 later.
 
     Raises:
@@ -146,6 +151,8 @@ def export_model(
             earlier = read_export(directory)
         except (BadInput, CorruptModel, Refused):
             earlier = None
+        slots = {each.slot for each in records}
+        records = (*records, *(each for each in (earlier.records if earlier else ()) if each.slot not in slots))
         if not (earlier and earlier.manifest.info.files == manifest.info.files):
             _write_small(directory / DESCRIPTION, _UNFINISHED + model_id.encode())
             for file in earlier.files if earlier else ():

@@ -26,10 +26,11 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLo
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import SMOLLM2_ID, name_for_mlx
 from meshinfer.models.digests import sha256_of
+from meshinfer.models.disk import paths_like
 from meshinfer.models.engine_jobs import Describe, describe
-from meshinfer.models.exports import ExportedModel, import_model, is_export, read_export
+from meshinfer.models.exports import ExportedModel, exports_in, import_model, is_export, read_export
 from meshinfer.models.formats.adapters import has_adapter
-from meshinfer.models.formats.filenames import MTP_HEAD, PROJECTOR, is_gguf_weights
+from meshinfer.models.formats.filenames import CONFIG, MTP_HEAD, PROJECTOR, is_gguf_weights
 from meshinfer.models.formats.own_code import code_files, is_trusted
 from meshinfer.models.manifest import (
     FOR_ADAPTER,
@@ -138,6 +139,9 @@ def export_at(what: str) -> ExportedModel | None:
         return None
     path = Path(typed_path(what)).expanduser().absolute()
     folder = path.parent if os.path.isfile(path) else path  # noqa: PTH113 - never raises
+    inside = exports_in(folder) or exports_in(folder / "models")
+    if inside and folder == path and not paths_like(folder, CONFIG) and not is_export(folder):
+        raise BadInput(f"{folder} holds exported models in its subfolders", do=f"name one of them, such as {inside[0]}")
     export = read_export(folder) if is_export(folder) else None
     return export if export and (folder == path or export.has_file(path.name)) else None
 

@@ -43,9 +43,11 @@ def checking_command(address: str, system: str, script: bytes) -> str:
     if system == "windows":
         digest = hashlib.sha256(script).hexdigest()[:_DIGEST_DIGITS]
         hashed = "(Get-FileHash -InputStream ([IO.MemoryStream][byte[]][char[]]$s)).Hash"
-        return f"$s=irm 'http://{address}'; if({hashed} -like '{digest}*'){{iex $s}}else{{throw 'Wrong digest'}}"
+        return (
+            f"$s=irm 'http://{address}' -ea Stop; if({hashed} -like '{digest}*'){{iex $s}}else{{throw 'Wrong digest'}}"
+        )
     digest = hashlib.sha256(script.rstrip(b"\n")).hexdigest()[:_DIGEST_DIGITS]  # $(…) drops the last line feed
     # A Mac has curl and shasum. Linux has sha256sum, and curl or wget.
     fetch = f"s=$(curl -fsS {quoted})" if system == "macos" else f"u={quoted}; s=$(wget -qO- $u || curl -fsS $u)"
     hashed = f'printf %s "$s" | {"shasum -a256" if system == "macos" else "sha256sum"}'
-    return f'{fetch}; case $({hashed}) in {digest}*) sh -c "$s";; *) echo Wrong digest; false; esac'
+    return f'{fetch} && case $({hashed}) in {digest}*) sh -c "$s";; *) echo Wrong digest; false; esac'

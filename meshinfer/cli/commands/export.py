@@ -31,20 +31,16 @@ def export(
 
     Its template, vision encoder, draft model and own settings go along. The same command resumes or repairs the folder.
     """
-    from meshinfer.cli.agents.agent_lookup import home_names, store_of
-    from meshinfer.cli.agents.model_choice import weights_to_get
-    from meshinfer.cli.model_files.exporting import ModelToExport, require_space, writing_to
-    from meshinfer.cli.model_files.pulling import get_model
+    from meshinfer.cli.model_files.exporting import require_space, writing_to
+    from meshinfer.cli.share.kit.models import find_models, pull_models
     from meshinfer.models.exports import holds_other_files
 
-    place, store = home_or_default(home), store_of(home)
-    names = home_names(home, api_key, [each.model_id for each in store.held()])
+    place = home_or_default(home)
+    found = find_models([model], (), place, api_key)
     with writing_to(directory):
         directory.mkdir(parents=True, exist_ok=True)
-    wanted = weights_to_get(model, names)
-    model_id = next((each.model_id for each in store.held() if each.model_id == wanted), None)
-    model_id = model_id or get_model(wanted, place, api_key, check_for_update=False).card.model_id
-    chosen = ModelToExport.of(model_id, [model], place, api_key)
+    (chosen,) = pull_models(found, place, api_key)
+    model_id = chosen.model_id
     with writing_to(directory):
         if holds_other_files(directory, model_id):
             directory /= chosen.folder_name

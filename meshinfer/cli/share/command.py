@@ -81,7 +81,7 @@ def share(
         typer.Option(
             "--extra",
             metavar="EXTRAS",
-            help="cuda: for NVIDIA GPUs. vlm, llama: added by themselves if a model needs them.",
+            help="cuda: for NVIDIA GPUs. vlm: mlx-vlm. llama: llama.cpp for Macs. A model adds those that it needs.",
             rich_help_panel=_KIT,
         ),
     ] = None,

@@ -17,9 +17,9 @@ import hashlib
 import http.client
 import os
 import re
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Literal, cast, get_args
 from urllib import request
@@ -30,6 +30,8 @@ from meshinfer.base.errors import BadInput, MeshinferError, Refused
 LISTING, SOFTWARE, MODELS, JOIN_CODE = "kit.txt", "software", "models", "join-code.txt"
 FINISHED = "finished"
 """An installer requests this path last, so that the serving laptop can say that it is done."""
+CUDA = "cuda"
+"""The name of the extra for NVIDIA GPUs, and the role of its wheels."""
 _FORMAT = 1
 _CHUNK_BYTES = 1024 * 1024
 _SILENCE_SECONDS = 60.0
@@ -69,6 +71,16 @@ class KitContents:
     def systems(self) -> list[str]:
         return [system for file in self.files if file.role == "python" for system in file.systems]
 
+    def only(self, systems: Collection[str], *, has_cuda: bool) -> KitContents:
+        """The part of this kit that these systems need."""
+        files = (replace(file, systems=tuple(each for each in file.systems if each in systems)) for file in self.files)
+        return KitContents(
+            self.build,
+            tuple(file for file in files if file.systems and (has_cuda or file.role != CUDA)),
+            tuple(name for name in self.extras if has_cuda or name != CUDA),
+            tuple(lack for lack in self.lacks if lack[0] in systems),
+        )
+
     def missing_bytes(self, directory: Path) -> int:
         """How much a copy in this folder still takes, judged by sizes alone."""
         paths = ((file.size_bytes, directory / file.path) for file in self.files)
@@ -104,6 +116,11 @@ def _parse_file(sha256: str, rest: str) -> KitFile:
     if not (_PATH.fullmatch(path) and is_software and role in get_args(KitRole)):
         raise ValueError(path)
     return KitFile(path, int(size), sha256, cast("KitRole", role), tuple(systems.split(",")))
+
+
+def release_of(version: str) -> list[int]:
+    """The numbers of a version or a build, by which releases are ordered."""
+    return [int(number) for number in re.findall(r"\d+", version.partition("+")[0])]
 
 
 def kept_kit(home: Path) -> Path:
@@ -216,4 +233,6 @@ def _replacing(path: Path) -> Generator[IO[bytes]]:
 
 
 def _damaged(where: str, state: str = "damaged") -> BadInput:
-    return BadInput(f"{where} is {state}", do="write the kit again with `meshinfer share`, which repairs it")
+    return BadInput(
+        f"{where} is {state}", do="write the kit again with `meshinfer share --to FOLDER`, which repairs it"
+    )

@@ -29,7 +29,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.units import MIB, format_bytes
-from meshinfer.system.kit.contents import LISTING, KitContents, KitFile, KitSource
+from meshinfer.system.kit.contents import CUDA, LISTING, KitContents, KitFile, KitSource, release_of
 from meshinfer.system.windows.installation import Installation, add_to_user_path, say
 
 _IS_WINDOWS = sys.platform == "win32"
@@ -61,6 +61,12 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
         raise Refused(
             f"meshinfer did not make {environment}, so it stays as it is", do="move it away, and run this again"
         )
+    installed = [each.version for each in _distributions(environment) if each.name == "meshinfer"]
+    if any(release_of(each) > release_of(contents.build) for each in installed) and "--downgrade" not in options:
+        raise Refused(
+            f"this laptop has meshinfer {installed[0]}, which is later than the kit's, so nothing was changed",
+            do="`meshinfer pull FOLDER` copies one of the kit's models, and the option --downgrade installs its release",
+        )
     files = [file for file in contents.files if system in file.systems and file.role != "script"]
     shutil.rmtree(new, ignore_errors=True)
     need_bytes = _UNPACKED_FACTOR * sum(file.size_bytes for file in files if file.role in ("program", "package"))
@@ -68,7 +74,7 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
         what = f"the installation needs {format_bytes(need_bytes)} in {environment.parent}"
         raise NoRoom(f"{what}, which has {format_bytes(free_bytes)} free", do="free some space, and run this again")
     with _progress("Copying meshinfer") as report:
-        source.copy([file for file in files if file.role != "cuda"], scratch, report)
+        source.copy([file for file in files if file.role != CUDA], scratch, report)
     say(f"Installing meshinfer {contents.build} in {environment}")
     earlier_python = _python_of(environment)
     try:
@@ -154,13 +160,16 @@ def _build(new: Path, environment: Path, wheels: Sequence[Path]) -> None:
             installer.install(opened, destination, {"INSTALLER": b"meshinfer\n"})
 
 
+def _distributions(environment: Path) -> list[metadata.Distribution]:
+    """The packages of an environment, whatever its Python."""
+    patterns = "Lib/site-packages", "lib/*/site-packages"
+    return list(metadata.distributions(path=[str(each) for pattern in patterns for each in environment.glob(pattern)]))
+
+
 def _keep_cuda_build(environment: Path, new: Path) -> None:
     """Take MLX's CUDA build over from the installed environment, if it is of the new MLX. Most kits lack its 2 GB."""
     target = Path(_paths(new)["purelib"])
-    places = [
-        str(each) for pattern in ("Lib/site-packages", "lib/*/site-packages") for each in environment.glob(pattern)
-    ]
-    packages = [each for each in metadata.distributions(path=places) if re.match(r"mlx.cuda|nvidia", each.name or "")]
+    packages = [each for each in _distributions(environment) if re.match(r"mlx.cuda|nvidia", each.name or "")]
     mlx = {each.version for each in metadata.distributions(name="mlx", path=[str(target)])}
     if any(each.name.startswith("mlx") and each.version in mlx for each in packages):
         for file in (file for each in packages for file in each.files or () if ".." not in file.parts):
@@ -217,32 +226,42 @@ def _rename(source: Path, target: Path) -> None:
 def _provide_command(environment: Path) -> str:
     """Put `meshinfer` on the PATH of new terminals. Returns what the user types for it in the present one."""
     program = _program(environment, "meshinfer")
-    if _IS_WINDOWS:
-        add_to_user_path(str(environment.parent / "bin"))
-        return "meshinfer"
-    link = Path.home() / ".local" / "bin" / "meshinfer"
+    command = (
+        environment.parent / "bin" / program.name if _IS_WINDOWS else Path.home() / ".local" / "bin" / program.name
+    )
     try:
-        if link.exists() and not link.is_symlink():  # another program's file
-            return shlex.quote(str(program))
-        link.parent.mkdir(parents=True, exist_ok=True)
-        link.unlink(missing_ok=True)
-        link.symlink_to(program)
-        if str(link.parent) not in os.get_exec_path():
-            _extend_path_in_profile()
-    except OSError:
-        return shlex.quote(str(program))
-    return "meshinfer" if shutil.which("meshinfer") == str(link) else "~/.local/bin/meshinfer"
+        if _IS_WINDOWS:
+            add_to_user_path(str(command.parent))
+        elif command.is_symlink() or not command.exists():  # a file belongs to another installation
+            command.parent.mkdir(parents=True, exist_ok=True)
+            command.unlink(missing_ok=True)
+            command.symlink_to(program)
+            if str(command.parent) not in os.get_exec_path():
+                _extend_path_in_profile()
+    except OSError as error:
+        say(f"The command is not on the PATH: {error}")
+    first = shutil.which("meshinfer") or (str(command) if command.exists() else "")
+    if first and Path(first).samefile(command if _IS_WINDOWS else program):
+        return "meshinfer" if _IS_WINDOWS or shutil.which("meshinfer") else "~/.local/bin/meshinfer"
+    if first:
+        say(f"`meshinfer` still starts another installation, {first}. Remove that, and run this again.")
+    return f'"{program}"' if _IS_WINDOWS else shlex.quote(str(program))
 
 
 def _extend_path_in_profile() -> None:
     shell = Path(os.environ.get("SHELL", "")).name
-    profiles = {"zsh": ".zshrc", "bash": ".bash_profile" if sys.platform == "darwin" else ".bashrc"}
-    profile = Path.home() / (".config/fish/config.fish" if shell == "fish" else profiles.get(shell, ".profile"))
+    names = {"zsh": [".zshrc"], "bash": [".bashrc"], "fish": [".config/fish/config.fish"]}.get(shell, [".profile"])
+    if (shell, sys.platform) == (
+        "bash",
+        "darwin",
+    ):  # Terminal starts a login shell, which reads only the first of these
+        names = [".bash_profile", ".bash_login", ".profile"]
+    profile = next((path for name in names if (path := Path.home() / name).exists()), Path.home() / names[0])
     line = b'export PATH="$PATH:$HOME/.local/bin" # for meshinfer\n'
     if not (profile.exists() and line in profile.read_bytes()):
-        with suppress(OSError), profile.open("ab") as file:
+        with profile.open("ab") as file:
             file.write(b"\n" + line)
-            say(f"Added ~/.local/bin to the PATH in {profile}")
+        say(f"Added ~/.local/bin to the PATH in {profile}")
 
 
 @contextmanager
@@ -282,6 +301,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("install", description="Install meshinfer from this kit, or update it.")
     parser.add_argument("--no-models", action="store_true", help="copy no model; the mesh sends what this laptop runs")
     parser.add_argument("--no-keep", action="store_true", help="keep no copy of the kit for other laptops")
+    parser.add_argument("--downgrade", action="store_true", help="replace a later release")
     parser.parse_args(options)
     for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON"))]:
         del os.environ[name]

@@ -43,6 +43,7 @@ def check_system(kit: Path, system: str) -> None:
             needed |= (_macho_libraries if system == "macos" else _elf_libraries)(name, content)
     assert {"bin/python3", "lib/python3.13/venv/__init__.py"} <= names
     assert {"libsqlite3.dylib" if system == "macos" else "libsqlite3.so.0"} <= names
+    assert system == "macos" or "libgomp.so.1" in names  # for llama.cpp
     assert len(needed) > 10
     assert {each for each in needed - names if not _OF_LINUX.fullmatch(each)} == set()
     if system == "macos":

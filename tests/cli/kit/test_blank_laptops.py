@@ -101,6 +101,7 @@ def test_one_stick_equips_debian_and_windows_and_debian_a_third_laptop(stick: Pa
 
 def test_a_failed_update_leaves_the_installation_and_the_next_one_keeps_the_home(stick: Path, room, tmp_path: Path):
     anna, other = debian(room, "anna"), Path(shutil.copytree(stick, tmp_path / "other"))
+    subprocess.run(["chmod", "-R", "a+rX", other], check=True)
     anna.type(f"{INSTALL} --no-keep", stick)
     anna.type(f"{COMMAND} {shlex.join(ASK)}")
     code = (join_code := anna.home / ".local" / "share" / "meshinfer" / "join-code").read_bytes()

@@ -25,13 +25,14 @@ from meshinfer.base import build
 from meshinfer.base.errors import BadInput, PeerLost, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
-from meshinfer.cli.model_files.exporting import ModelToExport
 from meshinfer.cli.share.command import write_installers
 from meshinfer.cli.share.kit import making, setup, sharing
 from meshinfer.cli.share.kit.models import extras_for, model_warnings
 from meshinfer.cli.share.kit.systems import LINUX, MACOS, SYSTEMS, WINDOWS
 from meshinfer.cli.share.server import ShareServer
 from meshinfer.engine import cross_build
+from meshinfer.models.exports import read_export
+from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.pull import pull
 from meshinfer.models.record_files import read_records, write_records
 from meshinfer.models.store import ModelStore
@@ -143,6 +144,58 @@ def test_a_second_run_repairs_the_stick_and_names_earlier_models(home: Path, sti
     assert (outdated.exists(), notes.exists()) == (False, True)
 
 
+def test_a_later_run_only_adds(home: Path, stick: Path):
+    run(home, "share", "--to", stick, "--for", "linux", "--model", "clerk")
+    assert kit_in(stick).systems == ["linux"]
+    run(home, "share", "--to", stick, "--for", "windows", "--model", "diary")
+    assert (kit_in(stick).systems, kit_in(kept_kit(home)).systems) == (["linux", "windows"], [*SYSTEMS])
+    assert {each.key for each in read_export(stick / "models" / "owner--tiny").records} == {"clerk", "diary"}
+    assert "name one of them" in run(home, "pull", stick, code=1).lower()
+
+
+def test_an_unreachable_index_costs_no_build_of_llama_cpp(stick: Path, unused_url: str):
+    path = f"software/llama/cpu/llama_cpp_python-{LLAMA_VERSION}-py3-none-win_amd64.whl"
+    contents = write_kit(stick)
+    (stick / path).parent.mkdir(parents=True)
+    (stick / path).touch()
+    wheel = KitFile(path, 0, hashlib.sha256().hexdigest(), "llama", ("windows",))
+    publish_kit(replace(contents, files=(*contents.files, wheel)), stick)
+    plan = making.KitPlan([WINDOWS], [], {WINDOWS: []}, {WINDOWS: []})
+
+    making._add_llama(plan, unused_url, [stick])
+
+    assert [each.url for each in plan.downloads[WINDOWS]] == [(stick / path).as_uri()]
+    assert "Vulkan build is missing. Run this again when" in plan.lacks[0][1]
+
+
+def test_an_earlier_release_replaces_neither_a_stick_nor_an_installation(home: Path, stick: Path, tmp_path: Path):
+    publish_kit(replace(write_kit(stick), build="99.0.0+0000000"), stick)
+    assert "has a later release" in run(home, "share", "--to", stick, code=1)
+
+    (about := Path(installation._paths(tmp_path / "app")["purelib"], "meshinfer-99.0.0.dist-info")).mkdir(parents=True)
+    (about / "METADATA").write_text("Name: meshinfer\nVersion: 99.0.0\n", encoding="utf-8")
+    (tmp_path / "app" / ".meshinfer-made").touch()
+    with pytest.raises(Refused, match="--downgrade"):
+        installation._install(tmp_path / "app", KitSource(str(kept_kit(home))), kept_kit(home), ())
+
+
+@pytest.mark.posix("links")
+@pytest.mark.parametrize("other", ["", ".local/bin", "bin"])
+def test_another_installation_on_the_path_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], other: str
+):
+    for folder in filter(None, ("app/bin", other)):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "meshinfer").touch(0o755)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+
+    typed = installation._provide_command(tmp_path / "app")
+
+    assert typed == (str(tmp_path / "app" / "bin" / "meshinfer") if other else "~/.local/bin/meshinfer")
+    assert ("still starts another installation" in capsys.readouterr().out) == bool(other)
+
+
 def test_the_join_code_goes_onto_a_stick_only_on_request_and_no_further(home: Path, stick: Path, tmp_path: Path):
     assert "Anybody who reads it can join" in run(home, "share", "--to", stick, "--join-code", "--model", TINY)
     code, other = mesh_key.remembered_code(home), tmp_path / "other"
@@ -226,6 +279,12 @@ def test_a_stick_that_is_too_small_is_refused_before_anything_is_written(
     assert not any(stick.iterdir())
 
 
+def test_a_damaged_kept_kit_is_named_and_not_passed_on(home: Path, stick: Path):
+    (kept_kit(home) / WHEEL).write_bytes(b"meshinfeR")
+    assert "any.whl is damaged" in run(home, "share", "--to", stick, code=1)
+    assert not any(stick.iterdir())
+
+
 def test_the_kit_of_another_build_is_not_passed_on(home: Path):
     publish_kit(replace(kit_in(kept_kit(home)), build="0.1.0+0000000"), kept_kit(home))
     assert not sharing.uses_kit(sharing.KitWish(), None, home)
@@ -250,13 +309,12 @@ def test_an_import_keeps_an_own_model_that_was_changed_since(home: Path, stick: 
 
 
 def test_a_system_that_cannot_run_a_model_is_named(home: Path):
-    contents, model = kit_in(kept_kit(home)), ModelToExport.of(TINY, [], home, "")
-    assert "Windows runs owner/tiny only on MLX" in next(model_warnings(model, contents))
+    contents, info = kit_in(kept_kit(home)), ModelStore(home / "models").info(TINY)
+    assert "Windows runs owner/tiny only on MLX" in next(model_warnings(info, contents))
 
-    card = replace(model.manifest.info.card, engines=(EngineCard("llama", (1,)),))
-    model = replace(model, manifest=replace(model.manifest, info=replace(model.manifest.info, card=card)))
+    card = replace(info.card, engines=(EngineCard("llama", (1,)),))
     llama = KitFile("software/llama/cpu/a.whl", 0, "", "llama", ("linux", "linux-arm", "windows"))
-    (warning,) = model_warnings(model, replace(contents, files=(*contents.files, llama)))
+    (warning,) = model_warnings(replace(info, card=card), replace(contents, files=(*contents.files, llama)))
     assert warning.startswith("macOS cannot run owner/tiny without llama.cpp. Add `--extra llama`")
     assert extras_for([card]) == {"llama"}
 

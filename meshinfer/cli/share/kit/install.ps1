@@ -1,12 +1,12 @@
 # Installs meshinfer from this kit on Windows, without the internet and without an administrator. Running it again updates
 # it. This script only unpacks the kit's Python; meshinfer/system/kit/installation.py does the rest.
-#   install.cmd [--no-models] [--no-keep]
+#   install.cmd [--no-models] [--no-keep] [--downgrade]
 #
 # It runs in Windows PowerShell 5.1 and PowerShell 7. Keep it ASCII: the former reads it in the system's code page.
 # A laptop that serves the kit writes $KitAddress and $KitDigest, the SHA-256 of kit.txt, before this script.
 $ErrorActionPreference = 'Stop'
 $kit = if ($KitAddress) { $KitAddress } else { $PSScriptRoot }
-$again = 'Write the kit again with `meshinfer share`, which repairs it.'
+$again = 'Write the kit again with `meshinfer share --to FOLDER`, which repairs it.'
 
 function Get-Digest([byte[]]$Content) {
     [BitConverter]::ToString([Security.Cryptography.SHA256]::Create().ComputeHash($Content)).Replace('-', '').ToLower()
@@ -35,7 +35,7 @@ function Copy-KitFile([string]$Path, [string]$Digest) {
 # The digest and the path of the file for Windows with this role.
 function Find-KitFile([string]$Listing, [string]$Role) {
     if ($Listing -cnotmatch "(?m)^file (\w+) \d+ $Role (?:\S+,)?windows(?:,\S+)? (\S+)$") {
-        throw 'This kit has nothing for Windows. Make it again on a laptop with internet, and add: --for windows'
+        throw 'This kit has nothing for Windows. A laptop with internet adds it: meshinfer share --for windows --to FOLDER'
     }
     $Matches[1], $Matches[2]
 }

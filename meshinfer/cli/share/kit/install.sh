@@ -1,12 +1,12 @@
 #!/bin/sh
 # Installs meshinfer from this kit on Linux or macOS, without the internet and without root. Running it again updates it.
 # This script only unpacks the kit's Python; meshinfer/system/kit/installation.py does the rest.
-#   sh install.sh [--no-models] [--no-keep]
+#   sh install.sh [--no-models] [--no-keep] [--downgrade]
 set -eu
 # A laptop that serves the kit writes kit_address and kit_digest, the SHA-256 of kit.txt, before this script.
 kit=${kit_address:-$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd)}
 data=${XDG_DATA_HOME:-$HOME/.local/share}
-again="Write the kit again with \`meshinfer share\`, which repairs it."
+again="Write the kit again with \`meshinfer share --to FOLDER\`, which repairs it."
 
 fail() {
     printf '%s\n' "$*" >&2
@@ -49,7 +49,7 @@ find_file() {
     while read -r kind digest _ role systems path; do
         case "$kind $role ,$systems," in "file $1 "*",$system,"*) return ;; esac
     done <"$scratch/kit.txt"
-    fail "This kit has nothing for $title. Make it again on a laptop with internet, and add: --for $system"
+    fail "This kit has nothing for $title. A laptop with internet adds it: meshinfer share --for $system --to FOLDER"
 }
 
 main() {

@@ -7,7 +7,7 @@ import shutil
 import zipfile
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,22 +27,20 @@ from meshinfer.cli.engine.wheels import INDEX, index_errors
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.cli.share.kit import pythons
-from meshinfer.cli.share.kit.packages import CUDA, KitDownload, llama_wheel, provide_tools, resolve
+from meshinfer.cli.share.kit.packages import LLAMA_CUDA_FOLDER, KitDownload, llama_wheel, provide_tools, resolve
 from meshinfer.cli.share.kit.systems import MACOS, WINDOWS, KitSystem
 from meshinfer.cli.share.wheels import pack
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE
+from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.sources.http_download import download_one, open_client
 from meshinfer.system.files import move, remove, temporary_directory
-from meshinfer.system.kit.contents import SOFTWARE, KitContents, KitFile, KitRole, kit_in, publish_kit
+from meshinfer.system.kit.contents import CUDA, SOFTWARE, KitContents, KitFile, KitRole, kit_in, publish_kit
 from meshinfer.system.kit.installation import this_system
 from meshinfer.system.native.kernel_compiler import CROSS_COMPILERS
 from meshinfer.system.processes import module_command, run_tool
 
 SCRIPTS = ("install.sh", "install.ps1", "install.cmd", "START-HERE.txt")
-_CUDA_FOLDER = "cu130"
-"""The build of llama.cpp that runs on the CUDA libraries that come with MLX's."""
 _OWN_BYTES = 20 * MIB
 """An allowance for meshinfer's own wheel with its kernels."""
 _PYTHON_BYTES = 30 * MIB
@@ -61,18 +59,17 @@ class KitPlan:
     """The packages that come from this laptop's installation."""
     lacks: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
-    def size_bytes(self, systems: Iterable[KitSystem]) -> int:
+    def size_bytes(self, systems: Collection[KitSystem], *, has_cuda: bool) -> int:
         """The estimated size of the software for these systems, which share their pure wheels."""
-        systems = list(systems)
-        wheels = {each for system in systems for each in self.downloads[system]}
+        wheels = {each for system in systems for each in self.downloads[system] if has_cuda or each.role != CUDA}
         return sum(each.size_bytes for each in wheels) + _PYTHON_BYTES * len(systems) + _OWN_BYTES
 
     def has_llama(self, system: KitSystem) -> bool:
         return LLAMA_PACKAGE in self.installed[system] or any(each.role == "llama" for each in self.downloads[system])
 
 
-def plan_kit(systems: Sequence[KitSystem], extras: Sequence[str]) -> KitPlan:
-    """Raises PeerLost without the internet."""
+def plan_kit(systems: Sequence[KitSystem], extras: Sequence[str], earlier: Sequence[Path] = ()) -> KitPlan:
+    """Raises PeerLost without the internet. The kits in `earlier` supply the builds that llama.cpp's index does not."""
     plan = KitPlan(systems, extras)
     with Steps() as steps:
         steps.tell("finding the packages …")
@@ -80,40 +77,53 @@ def plan_kit(systems: Sequence[KitSystem], extras: Sequence[str]) -> KitPlan:
         with ThreadPoolExecutor() as pool:
             for system, found in zip(systems, pool.map(partial(resolve, uv, extras=extras), systems), strict=True):
                 plan.downloads[system], plan.installed[system] = found
-    _add_llama(plan, os.environ.get(INDEX_VARIABLE) or INDEX)
+    _add_llama(plan, os.environ.get(INDEX_VARIABLE) or INDEX, earlier)
     return plan
 
 
-def _add_llama(plan: KitPlan, index: str) -> None:
+def _add_llama(plan: KitPlan, index: str, earlier: Sequence[Path]) -> None:
     """MLX uses every Mac's GPU, so a Mac gets llama.cpp only on request."""
     is_reachable = True
     with open_client() as client:
         for system in (each for each in plan.systems if each is not MACOS or LLAMA in plan.extras):
-            has_cuda = CUDA in plan.extras and "vulkan" in system.llama_folders
-            missing = [*system.llama_folders, *[_CUDA_FOLDER] * has_cuda]
-            for folder in tuple(missing):
+            has_cuda, missing = CUDA in plan.extras and "vulkan" in system.llama_folders, list[str]()
+            for folder in (*system.llama_folders, *[LLAMA_CUDA_FOLDER] * has_cuda):
+                found = None
                 try:
-                    if is_reachable:
-                        plan.downloads[system].append(llama_wheel(client, index, system, folder))
-                        missing.remove(folder)
+                    found = llama_wheel(client, index, system, folder) if is_reachable else None
                 except MeshinferError as error:
                     # The reason is only printed, because a mirror's address may contain a token.
                     is_reachable = not isinstance(error, PeerLost)
-                    what = f"No {folder} build of llama.cpp for {system.title}" if is_reachable else "No llama.cpp"
-                    err.print(printable(f"{what}: {error.what}."), style="dim", markup=False, soft_wrap=True)
+                    err.print(printable(f"llama.cpp's index: {error.what}."), style="dim", markup=False, soft_wrap=True)
+                if found := found or _earlier_llama(earlier, system, folder):
+                    plan.downloads[system].append(found)
+                else:
+                    missing.append(folder)
             if not plan.has_llama(system) and system.name == this_system() and (backend := installed_backend()):
                 plan.installed[system].append(LLAMA_PACKAGE)
                 missing = [folder for folder in missing if folder != backend]
             if loss := _llama_loss(system, missing, has_any=plan.has_llama(system)):
-                remedy = f"Make the kit again when {INDEX} can be reached, or name a mirror in {INDEX_VARIABLE}."
-                plan.lacks.append((system.name, f"{loss}. {remedy}"))
+                remedy = (
+                    "Its index has no such build" if is_reachable else f"Run this again when {INDEX} can be reached"
+                )
+                plan.lacks.append((system.name, f"{loss}. {remedy}. {INDEX_VARIABLE} can name another index."))
+
+
+def _earlier_llama(kits: Sequence[Path], system: KitSystem, folder: str) -> KitDownload | None:
+    prefix = f"{SOFTWARE}/llama/{folder}/{LLAMA_PACKAGE.replace('-', '_')}-{LLAMA_VERSION}"
+    for directory in kits:
+        for file in contents.files if (contents := kit_in(directory)) else ():
+            if system.name in file.systems and file.path.startswith(prefix) and file.is_in(directory):
+                url = (directory / file.path).absolute().as_uri()
+                return KitDownload(url, file.role, file.size_bytes, frozenset([file.sha256]), f"llama/{folder}")
+    return None
 
 
 def _llama_loss(system: KitSystem, missing: Collection[str], *, has_any: bool) -> str:
     if has_any:
         if "vulkan" in missing:
             return "AMD and Intel GPUs stay unused, because llama.cpp's Vulkan build is missing"
-        return "llama.cpp's CUDA build is missing" if _CUDA_FOLDER in missing else ""
+        return "llama.cpp's CUDA build is missing" if LLAMA_CUDA_FOLDER in missing else ""
     if system is WINDOWS:
         return "A CPU computes about ten times slower, because llama.cpp is missing"
     return "Only MLX runs models, because llama.cpp is missing"
@@ -153,8 +163,7 @@ def make_kit(plan: KitPlan, directory: Path, release_wheels: Sequence[Path] = ()
                 )
                 users[wheel, "llama" if is_llama else "package"].append(system.name)
         steps.stop()
-        earlier_wheels = [path for path, each in known.items() if each.role == "program" and each.is_in(directory)]
-        kernels, lacks = _kernels(plan, software, [*release_wheels, *earlier_wheels], scratch / "kernels")
+        kernels, lacks = _kernels(plan, software, release_wheels, scratch / "kernels")
         steps.tell("packing meshinfer …")
         program = _published(pack(metadata.distribution("meshinfer"), scratch, kernels), software / "wheels")
     names = [system.name for system in plan.systems]

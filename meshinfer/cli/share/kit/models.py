@@ -6,14 +6,18 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agents.agent_lookup import home_names, store_of
 from meshinfer.cli.agents.model_choice import weights_to_get
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.conversation.autostart import keep_name
 from meshinfer.cli.model_files.exporting import ModelToExport
 from meshinfer.cli.model_files.pulling import get_model
+from meshinfer.cli.output.terminal import warn
 from meshinfer.cli.share.kit.systems import SYSTEMS, WINDOWS, KitSystem
 from meshinfer.models.catalogue import ALL_KNOWN, FORMS, open_alias, resolve
+from meshinfer.models.companions import missing_companion
 from meshinfer.models.formats.extras import LLAMA, VLM, extra_title
 from meshinfer.models.manifest import has_code
 from meshinfer.models.pull import is_path
@@ -21,6 +25,7 @@ from meshinfer.models.sources.other_stores import find_model
 from meshinfer.planning.files.model_form import GGUF_FORM
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.kit.contents import KitContents
+from meshinfer.wire.messages import ModelInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +67,7 @@ def find_models(names: Sequence[str], systems: Collection[KitSystem], home: Path
 
 
 def pull_models(models: Sequence[NamedModel], home: Path, api_key: str) -> list[ModelToExport]:
-    """Store the models that this laptop lacks. Names of the same weights become one export."""
+    """Store the models and draft models that this laptop lacks. Names of the same weights become one export."""
     names = dict[ModelId, list[str]]()
     for model in models:
         if (card := model.card) is None:
@@ -70,6 +75,14 @@ def pull_models(models: Sequence[NamedModel], home: Path, api_key: str) -> list[
             card = get_model(model.what, home, api_key, check_for_update=False).card
             keep_name(model.typed, card.model_id, before, home, api_key)
         names.setdefault(card.model_id, []).append(model.typed)
+    for model_id in names:
+        try:
+            if draft := missing_companion(
+                model_id, settings_of(home), [each.model_id for each in store_of(home).held()]
+            ):
+                get_model(draft, home, api_key, check_for_update=False)
+        except MeshinferError as error:
+            warn(f"{model_id} goes without its draft model, so it decodes more slowly: {error}")
     return [ModelToExport.of(model_id, typed, home, api_key) for model_id, typed in names.items()]
 
 
@@ -81,9 +94,9 @@ def extras_for(cards: Iterable[ModelCard]) -> set[str]:
     return needed & {LLAMA, VLM}
 
 
-def model_warnings(model: ModelToExport, contents: KitContents) -> Iterator[str]:
+def model_warnings(info: ModelInfo, contents: KitContents) -> Iterator[str]:
     """Say which systems of the kit cannot run the model, or only slowly."""
-    card = model.manifest.info.card
+    card = info.card
     with_llama = {system for file in contents.files if file.role == "llama" for system in file.systems}
     lacking = {
         LLAMA: [each for each in contents.systems if each not in with_llama],
@@ -99,5 +112,5 @@ def model_warnings(model: ModelToExport, contents: KitContents) -> Iterator[str]
             f"Windows runs {card.model_id} only on MLX, which is about ten times slower there unless it has an NVIDIA "
             "GPU and `--extra cuda`. Prefer a GGUF form of the model."
         )
-    if has_code(model.manifest.info):
+    if has_code(info):
         yield f"{card.model_id} has its own code. Each laptop runs it only after `meshinfer pull {card.model_id} --trust-code`."

@@ -23,11 +23,12 @@ from meshinfer.models.formats.extras import VLM, VLM_PACKAGE
 from meshinfer.system.files import cache_directory, move, temporary_directory
 from meshinfer.system.hardware.nvidia import LEAST_DRIVERS
 from meshinfer.system.installer import install_packages
-from meshinfer.system.kit.contents import KitRole
+from meshinfer.system.kit.contents import CUDA, KitRole
 from meshinfer.system.locked_install import LOCK, uv_environment
 from meshinfer.system.processes import SECRET_VARIABLES, run_tool
 
-CUDA = "cuda"
+LLAMA_CUDA_FOLDER = "cu130"
+"""The build of llama.cpp that runs on the CUDA libraries that come with MLX's."""
 _KIT_LOCK = Path(__file__).with_name("requirements.txt")
 _TOOLS = ("py-rattler", "uv", "zstandard")
 _IN_EVERY_KIT = ("diskcache", "installer", "pip")
@@ -78,7 +79,7 @@ def provide_tools() -> Path:
                     "--quiet", "--no-deps", "--require-hashes", "--target", str(scratch / "tools"), "-r", str(lock)
                 )
             except MeshinferError as error:
-                raise _offline(error.what.replace(str(lock), ", ".join(_TOOLS))) from error
+                raise _offline(f"the package index does not send {', '.join(_TOOLS)}") from error
             move(scratch / "tools", directory)
     if str(directory) not in sys.path:
         sys.path.append(str(directory))
@@ -147,12 +148,12 @@ def llama_wheel(client: httpx.Client, index: str, system: KitSystem, folder: str
     with index_errors(index):
         urls = wheel_urls(client, index, folder)
         if not (names := system.best_wheels(urls)):
-            raise MeshinferError(f"its index has no {folder} build for this system")
+            raise MeshinferError(f"it has no {folder} build for {system.title}")
         url, fragment = urldefrag(urls[names[0]])
         head = client.head(url)
     size_bytes = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
     digests = frozenset(re.findall(r"^sha256=(\w+)", fragment))
-    return KitDownload(url, "llama", size_bytes, digests, f"llama/{folder}")
+    return KitDownload(url, CUDA if folder == LLAMA_CUDA_FOLDER else "llama", size_bytes, digests, f"llama/{folder}")
 
 
 def _offline(what: str) -> PeerLost:

@@ -29,7 +29,7 @@ _USED = re.compile(
     r"|python\w*\.exe|[^/]+\.dll|DLLs/.+|Lib/.+|Library/bin/[^/]+\.dll|info/licenses/.+"
 )
 _UNUSED = re.compile(
-    r"(^|/)(__pycache__|idlelib|test|tkinter|turtledemo|config-3[^/]+)/|/(_tkinter|_curses|readline|_test)[^/]*\.(so|pyd)$|\.pdb$"
+    r"(^|/)(__pycache__|idlelib|test|tkinter|turtledemo|config-3[^/]+)/|/(_tkinter|_curses|readline|_test)[^/]*\.(so|pyd)$|\.pdb$|_asneeded\.so$"
 )
 
 
@@ -39,7 +39,7 @@ def _pinned(system: KitSystem) -> list[list[str]]:
 
 
 def archive_name(system: KitSystem) -> str:
-    """It changes with the content. PowerShell reads ZIP archives, and tar keeps links and modes."""
+    """The name changes with the content. PowerShell reads ZIP archives, and tar keeps links and modes."""
     digest = digest_hex(repr((_RECIPE, _pinned(system))).encode(), length_bytes=4)
     return f"python-{system.name}-{digest}.{'zip' if system is WINDOWS else 'tar.gz'}"
 

@@ -36,13 +36,13 @@ from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import err, printable, use_any_encoding, warn
 from meshinfer.cli.share.kit.systems import WINDOWS
 from meshinfer.config import default_home
-from meshinfer.models.exports import ExportedModel, is_export, read_export
+from meshinfer.models.exports import ExportedModel, exports_in, read_export
+from meshinfer.models.formats.extras import LLAMA, installed_extras
 from meshinfer.models.progress import Progress
 from meshinfer.system.files import link
 from meshinfer.system.hardware import nvidia
-from meshinfer.system.kit.contents import JOIN_CODE, MODELS, SOFTWARE, KitContents, KitFile, KitSource, kept_kit
+from meshinfer.system.kit.contents import CUDA, JOIN_CODE, MODELS, SOFTWARE, KitContents, KitFile, KitSource, kept_kit
 from meshinfer.system.kit.installation import this_system
-from meshinfer.system.network.local_network import firewall_command
 from meshinfer.system.processes import module_command, run_tool, without_secrets
 from meshinfer.system.terminal import command_line
 from meshinfer.transport import mesh_key
@@ -74,7 +74,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
     with ThreadPoolExecutor(1) as pool:  # each takes seconds, because it also writes the bytecode
         agent = pool.submit(run_tool, [sys.executable, "-P", "-c", _LOADS], stderr=None)
         _provide_cuda(
-            source, [file for file in contents.files if file.role == "cuda" and system in file.systems], scratch
+            source, [file for file in contents.files if file.role == CUDA and system in file.systems], scratch
         )
         # The kernels are tried after the environment has its final path, on which they depend.
         variables = without_secrets() | {"MESHINFER_KERNELS": "off", nvidia.DEVICE_VARIABLE: nvidia.CPU}
@@ -124,7 +124,7 @@ def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command
     with ThreadPoolExecutor(1) as pool:
         kernels = pool.submit(run_tool, module_command("meshinfer.engine.mlx.cpu"), stderr=None)
         has_joined = attempt("The kit's join code was not used", lambda: _join(source, home))
-        folders = sorted(filter(is_export, source.directory.glob(f"{MODELS}/*"))) if source.directory else []
+        folders = exports_in(source.directory / MODELS) if source.directory else []
         copies = "--no-models" not in options
         names = [
             attempt("A model was not copied", partial(_copy_model, each, home, command, copies=copies))
@@ -136,12 +136,8 @@ def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command
         provide_kernels(home, may_download=False)
         kernels.result()
     attempt("The agent was not restarted", lambda: update_agent(home, takes_over=True))
-    for system, text in contents.lacks:
-        if system == this_system():
-            warn(f"The kit is incomplete for this laptop. {text}")
-    if this_system() == WINDOWS.name:
-        _say("If no other laptop accepts connections, run this line here, in a PowerShell of an administrator:")
-        err.print_command(firewall_command())
+    if this_system() == WINDOWS.name and LLAMA not in installed_extras():
+        warn("Without llama.cpp, this laptop's CPU computes about ten times slower.")
     for text in failures:
         warn(text)
     _say_next_steps(
@@ -175,7 +171,7 @@ def _copy_model(folder: Path, home: Path, command: str, *, copies: bool) -> str:
     if held and held.files != info.files and held.pulled_at_ms >= info.pulled_at_ms:
         _say(f"{export.name} stays as it is, because this laptop has a later version.")
     elif not held and (not copies or _is_in_mesh(export, home, api_key) or _declines(export)):
-        _say(f"{export.name} is not copied, because the mesh sends each laptop the layers that it runs. {later}")
+        _say(f"{export.name} is not copied. One laptop of the mesh needs it, and sends it to the others. {later}")
     elif copies:
         get_model(str(folder), home, api_key)
     return export.name

@@ -14,7 +14,7 @@ import typer
 
 import meshinfer
 from meshinfer.base.build import build_version
-from meshinfer.base.errors import BadInput, PeerLost, Refused
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, Refused
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine.extras import can_ask
@@ -24,14 +24,24 @@ from meshinfer.cli.output.terminal import Table, err, printable, warn
 from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, not_ours, remove_plain_share
 from meshinfer.cli.share.kit.making import SCRIPTS, KitPlan, make_kit, plan_kit
 from meshinfer.cli.share.kit.models import NamedModel, extras_for, find_models, model_warnings, pull_models
-from meshinfer.cli.share.kit.packages import CUDA
 from meshinfer.cli.share.kit.systems import MACOS, SYSTEMS, KitSystem, systems_named
 from meshinfer.models.disk import paths_like
-from meshinfer.models.exports import holds_other_files, is_export
+from meshinfer.models.exports import exports_in, holds_other_files, read_export
 from meshinfer.models.formats.extras import LLAMA, VLM
 from meshinfer.models.progress import Progress
 from meshinfer.system.files import remove, sizes_below, sync
-from meshinfer.system.kit.contents import JOIN_CODE, LISTING, MODELS, SOFTWARE, KitContents, KitSource, kept_kit, kit_in
+from meshinfer.system.kit.contents import (
+    CUDA,
+    JOIN_CODE,
+    LISTING,
+    MODELS,
+    SOFTWARE,
+    KitContents,
+    KitSource,
+    kept_kit,
+    kit_in,
+    release_of,
+)
 from meshinfer.system.kit.installation import this_system
 from meshinfer.transport.home_lock import make_home
 from meshinfer.transport.mesh_key import load_or_make, remember
@@ -67,6 +77,10 @@ def uses_kit(wish: KitWish, stick: Path | None, home: Path) -> bool:
         warn(
             f"This laptop's kit has meshinfer {kept.build}, and is not used. Online, `meshinfer share --for all` renews it."
         )
+    elif this_system() not in kept.systems:
+        warn(
+            f"This laptop's kit is only for other systems. `meshinfer share --for {','.join(kept.systems)}` passes it on."
+        )
     return kept.build == build_version() and this_system() in kept.systems
 
 
@@ -76,69 +90,97 @@ def _is_kit(directory: Path) -> bool:
 
 
 def provide_kit(wish: KitWish, stick: Path | None, home: Path, api_key: str) -> KitContents:
-    """Have the kit in the home, and write it to `stick` with its models."""
-    if stick is None and (wish.models or wish.has_join_code):
-        option, what = (
-            ("--model", "Members send models to each other")
-            if wish.models
-            else ("--join-code", "`meshinfer invite` shows the code")
+    """Have the kit in the home, and write it to `stick` with its models. Returns the home's kit.
+
+    A run only adds. The stick and the home keep the systems and extras that they have.
+    """
+    _check(wish, stick)
+    on_stick = kit_in(stick) if stick else None
+    if on_stick and release_of(on_stick.build) > release_of(build_version()):
+        raise Refused(
+            f"{stick} has a later release, {on_stick.build}", do="update this laptop from it, or name a new folder"
         )
-        raise BadInput(f"{option} goes only onto a stick", do=f"add --to DIRECTORY. {what}")
-    if unknown := [name for name in wish.extras if name not in _EXTRAS]:
-        raise BadInput(f"there is no extra {unknown[0][:64]!r}", expected=", ".join(_EXTRAS))
-    wheels = _release_wheels(wish.kernels)
-    make_home(home)
-    earlier = (stick and kit_in(stick)) or kit_in(kept_kit(home))
+    base = on_stick or (None if wish.systems else kit_in(kept_kit(home)))
     systems = systems_named(
-        wish.systems or [each for each in (earlier.systems if earlier else ()) if each in SYSTEMS] or ["all"]
+        [*wish.systems, *(each for each in (base.systems if base else ()) if each in SYSTEMS)] or ["all"]
     )
-    models = find_models(wish.models, systems, home, api_key)
+    kits = [kept_kit(home), *filter(None, [stick])]
+    wheels, models = _release_wheels(wish.kernels, kits), find_models(wish.models, systems, home, api_key)
+    extras = {*wish.extras, *(base.extras if base else ()), *extras_for(each.card for each in models if each.card)}
     if stick:
         _claim(stick)
-    extras = {*(wish.extras if wish.systems or not earlier else (*wish.extras, *earlier.extras))}
-    extras |= extras_for(each.card for each in models if each.card)
+    make_home(home)
     with _only_writer(home):
-        software = _software(wish, systems, extras, home)
-        _confirm(software, models, stick, is_confirmed=wish.is_confirmed)
+        software = _software(wish, systems, extras, kits)
+        if stick is None and isinstance(software, KitContents):
+            return software
+        _confirm(software, systems, extras, models, stick, is_confirmed=wish.is_confirmed)
         exports = pull_models(models, home, api_key)
         if not extras >= (needed := extras_for(each.manifest.info.card for each in exports)):
-            software = _software(wish, systems, extras | needed, home)
+            software = _software(wish, systems, extras | needed, kits)
         with writing_to(kept_kit(home)):
-            contents = make_kit(software, kept_kit(home), wheels) if isinstance(software, KitPlan) else software
+            kept = make_kit(software, kept_kit(home), wheels) if isinstance(software, KitPlan) else software
+        contents = kept.only([each.name for each in systems], has_cuda=CUDA in extras)
         if stick:
             with writing_to(stick):
                 _write(contents, exports, stick, home)
                 _write_join_code(stick, home, is_wanted=wish.has_join_code)
     for system, text in contents.lacks:
         warn(f"{SYSTEMS[system].title}: {text}")
-    for text in (text for model in exports for text in model_warnings(model, contents)):
-        warn(text)
-    return contents
+    for folder in exports_in(stick / MODELS) if stick else ():
+        try:
+            warnings = list(model_warnings(read_export(folder).manifest.info, contents))
+        except MeshinferError as error:  # a model of an earlier run
+            warnings = [str(error)]
+        for text in warnings:
+            warn(text)
+    return kept
 
 
-def _release_wheels(named: Sequence[Path]) -> list[Path]:
-    """The wheels that `--kernels` names, and those that `scripts/wheel` has made in this clone."""
+def _check(wish: KitWish, stick: Path | None) -> None:
+    if stick is None and wish.models:
+        raise BadInput("--model goes only onto a stick", do="add --to DIRECTORY. Members send models to each other")
+    if stick is None and wish.has_join_code:
+        raise BadInput("--join-code goes only onto a stick", do="add --to DIRECTORY. `meshinfer invite` shows the code")
+    if unknown := [name for name in wish.extras if name not in _EXTRAS]:
+        raise BadInput(f"there is no extra {unknown[0][:64]!r}", expected=", ".join(_EXTRAS))
+
+
+def _release_wheels(named: Sequence[Path], kits: Sequence[Path]) -> list[Path]:
+    """The wheels that may have compiled kernels: those of `--kernels`, of earlier kits, and of `scripts/wheel`."""
     wheels = list[Path]()
     for path in named:
         found = sorted(path.glob("meshinfer-*.whl")) if path.is_dir() else [path]
         if not (found and all(map(zipfile.is_zipfile, found))):
             raise BadInput(f"--kernels {path} is no intact wheel", expected="a wheel of meshinfer, or a folder of them")
         wheels += found
+    for directory in kits:
+        files = contents.files if (contents := kit_in(directory)) else ()
+        wheels += [directory / file.path for file in files if file.role == "program" and file.is_in(directory)]
     return [*wheels, *filter(zipfile.is_zipfile, Path(meshinfer.__file__).parents[1].glob("dist/meshinfer-*.whl"))]
 
 
-def _software(wish: KitWish, systems: Sequence[KitSystem], extras: set[str], home: Path) -> KitPlan | KitContents:
-    """The kept kit if it will do, and otherwise the plan of a new one."""
-    kept = kit_in(kept_kit(home))
-    has_systems = kept and kept.build == build_version() and {each.name for each in systems} <= {*kept.systems}
-    if kept and has_systems and extras <= {*kept.extras} and not wish.names_software:
+def _software(
+    wish: KitWish, systems: Sequence[KitSystem], extras: set[str], kits: Sequence[Path]
+) -> KitPlan | KitContents:
+    """The kept kit, which is the first of `kits`, if it will do. Otherwise the plan of its successor."""
+    kept = kit_in(kits[0])
+    if kept is None or kept.build != build_version():
+        return plan_kit(systems, sorted(extras), kits)
+    is_usable = {each.name for each in systems} <= {*kept.systems}
+    if damaged := next((file for file in kept.files if not file.is_in(kits[0])), None):
+        warn(f"{kits[0] / damaged.path} is damaged. A stick's installer repairs it, and so does the internet.")
+        is_usable = False
+    if is_usable and extras <= {*kept.extras} and not wish.names_software:
         return kept
     try:
-        return plan_kit(systems, sorted(extras))
-    except PeerLost as error:
-        if not (kept and has_systems and {*wish.extras} <= {*kept.extras}):
+        return plan_kit(
+            systems_named([*kept.systems, *(each.name for each in systems)]), sorted({*extras, *kept.extras}), kits
+        )
+    except PeerLost:
+        if not (is_usable and {*wish.extras} <= {*kept.extras}):
             raise
-        warn(f"This laptop's kit is used as it is, because {error.what}.")
+        warn("The package index cannot be reached, so this laptop's kit is used as it is.")
         return kept
 
 
@@ -155,28 +197,33 @@ def _claim(stick: Path) -> None:
 
 
 def _confirm(
-    software: KitPlan | KitContents, models: Sequence[NamedModel], stick: Path | None, *, is_confirmed: bool
+    software: KitPlan | KitContents,
+    systems: Sequence[KitSystem],
+    extras: set[str],
+    models: Sequence[NamedModel],
+    stick: Path | None,
+    *,
+    is_confirmed: bool,
 ) -> None:
     """Show the sizes, and ask a user at a terminal before anything is downloaded."""
-    if isinstance(software, KitPlan):
-        rows = [(each.title, software.size_bytes([each])) for each in software.systems]
-        software_bytes = software.size_bytes(software.systems)
-    else:
-        rows = [
-            (SYSTEMS[name].title, sum(f.size_bytes for f in software.files if name in f.systems))
-            for name in software.systems
-        ]
-        software_bytes = sum(file.size_bytes for file in software.files)
-    table, total_bytes = Table("KIT", "SIZE", "", right=("SIZE",), folds=("",)), software_bytes
-    for title, size_bytes in rows:
-        table.add_row(title, format_bytes(size_bytes), f"with {', '.join(software.extras)}" if software.extras else "")
+
+    def software_bytes(chosen: Sequence[KitSystem]) -> int:
+        if isinstance(software, KitPlan):
+            return software.size_bytes(chosen, has_cuda=CUDA in extras)
+        files = software.only([each.name for each in chosen], has_cuda=CUDA in extras).files
+        return sum(file.size_bytes for file in files)
+
+    table, total_bytes = Table("KIT", "SIZE", "", right=("SIZE",), folds=("",)), software_bytes(systems)
+    for system in systems:
+        note = f"with {', '.join(sorted(extras))}" if extras else ""
+        table.add_row(system.title, format_bytes(software_bytes([system])), note)
     for model in {each.what: each for each in models}.values():
         size = format_bytes(model.size_bytes) if model.size_bytes else "unknown"
         table.add_row(printable(model.typed), size, "" if model.card else "is pulled first")
         total_bytes += model.size_bytes
-    table.add_row("in all", format_bytes(total_bytes), "the systems share some files" if len(rows) > 1 else "")
+    table.add_row("in all", format_bytes(total_bytes), "the systems share some files" if len(systems) > 1 else "")
     err.print(table, crop=False)
-    if isinstance(software, KitPlan) and CUDA not in software.extras and list(software.systems) != [MACOS]:
+    if isinstance(software, KitPlan) and CUDA not in extras and list(systems) != [MACOS]:
         err.print("For NVIDIA GPUs, `--extra cuda` adds about 2 GB for each system.", style="dim", soft_wrap=True)
     if stick:
         with writing_to(stick):
@@ -205,9 +252,7 @@ def _write(contents: KitContents, models: Sequence[ModelToExport], stick: Path, 
         model.write(home, folder, always_cuts=True)
     for folder in (stick, *(stick / SOFTWARE).rglob("*/"), *stick.glob(MODELS)):
         sync(folder)
-    if others := [
-        each.name for each in sorted(stick.glob(f"{MODELS}/*")) if is_export(each) and each not in folders.values()
-    ]:
+    if others := [each.name for each in exports_in(stick / MODELS) if each not in folders.values()]:
         text = f"The kit still has the models of earlier runs: {', '.join(others)}. To remove one, delete its folder in {stick / MODELS}."
         err.print(printable(text), markup=False, soft_wrap=True)
 
