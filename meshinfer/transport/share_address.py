@@ -37,10 +37,10 @@ def install_command(address: str, shell: Shell | None = None) -> str:
     return f"curl -fsS {quote}{address}{quote} | sh"
 
 
-def checking_command(address: str, system: str, script: bytes) -> str:
-    """The line for a system of a kit, which runs what it gets from `address` only if that is `script`."""
+def checking_command(address: str, shell: Shell, script: bytes, *, is_mac: bool) -> str:
+    """A kit's line for one shell, which runs what it gets from `address` only if that is `script`."""
     quoted = f"'{address}'" if "[" in address else address
-    if system == "windows":
+    if shell == "powershell":
         digest = hashlib.sha256(script).hexdigest()[:_DIGEST_DIGITS]
         hashed = "(Get-FileHash -InputStream ([IO.MemoryStream][byte[]][char[]]$s)).Hash"
         return (
@@ -48,6 +48,6 @@ def checking_command(address: str, system: str, script: bytes) -> str:
         )
     digest = hashlib.sha256(script.rstrip(b"\n")).hexdigest()[:_DIGEST_DIGITS]  # $(…) drops the last line feed
     # A Mac has curl and shasum. Linux has sha256sum, and curl or wget.
-    fetch = f"s=$(curl -fsS {quoted})" if system == "macos" else f"u={quoted}; s=$(wget -qO- $u || curl -fsS $u)"
-    hashed = f'printf %s "$s" | {"shasum -a256" if system == "macos" else "sha256sum"}'
+    fetch = f"s=$(curl -fsS {quoted})" if is_mac else f"u={quoted}; s=$(wget -qO- $u || curl -fsS $u)"
+    hashed = f'printf %s "$s" | {"shasum -a256" if is_mac else "sha256sum"}'
     return f'{fetch} && case $({hashed}) in {digest}*) sh -c "$s";; *) echo Wrong digest; false; esac'

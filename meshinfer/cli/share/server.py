@@ -26,7 +26,11 @@ pre {{ padding: 1rem; border: 1px solid; border-radius: 9px; white-space: pre-wr
 {lines}
 <p>{note}</p>
 """
-_TERMINALS = {"linux": "a terminal on Linux", "macos": "Terminal on a Mac", "windows": "PowerShell on Windows"}
+_TERMINALS: dict[str, tuple[str, Shell]] = {
+    "linux": ("a terminal on Linux", "sh"),
+    "macos": ("Terminal on a Mac", "sh"),
+    "windows": ("PowerShell on Windows", "powershell"),
+}
 
 
 class ShareServer(ThreadingHTTPServer):
@@ -72,10 +76,8 @@ class ShareServer(ThreadingHTTPServer):
         """For a kit: the line that a user types, by the name of the system."""
         systems = {each.removesuffix("-arm") for each in (self.kit.systems if self.kit else ())}
         return {
-            title: checking_command(
-                host + self.path, name, self.script(host, "powershell" if name == "windows" else "sh")
-            )
-            for name, title in _TERMINALS.items()
+            title: checking_command(host + self.path, shell, self.script(host, shell), is_mac=name == "macos")
+            for name, (title, shell) in _TERMINALS.items()
             if name in systems
         }
 

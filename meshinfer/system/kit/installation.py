@@ -187,7 +187,7 @@ def _run_setup(environment: Path, *arguments: str | Path) -> int:
 
 
 def _replace(environment: Path, new: Path, old: Path) -> None:
-    if hasattr(os, "sync"):  # otherwise a power cut could leave the new name with empty files
+    if sys.platform != "win32":  # otherwise a power cut could leave the new name with empty files
         os.sync()
     try:
         if environment.exists():

@@ -66,7 +66,7 @@ def _copying(what: str, show: Callable[[Progress], None]) -> Callable[[int, int]
 # --- the new environment --------------------------------------------------------------------------
 
 
-def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earlier: Path) -> None:
+def _set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earlier: Path) -> None:
     """Try the libraries, and add the engines that work here. Raises if the environment must not be used."""
     system, home = this_system(), default_home()
     # PIP_FIND_LINKS gets a URL, because pip splits its value at spaces.
@@ -83,9 +83,8 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
             run_tool(module_command("meshinfer.cli.replaced_environment", str(lib)), stderr=None)
         if any(file.role == "llama" and system in file.systems for file in contents.files):
             try:
-                _say(
-                    f"llama.cpp is installed, built for {install_llama(index=str(scratch / SOFTWARE / 'llama'), home=home, may_compile=False)}."
-                )
+                build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
+                _say(f"llama.cpp is installed, built for {build}.")
             except MeshinferError as error:
                 warn(f"Going on without llama.cpp: {error.what}.")
     if agent.result().returncode or engine.returncode:
@@ -95,7 +94,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
 def _provide_cuda(source: KitSource, wheels: Sequence[KitFile], scratch: Path) -> None:
     """Install MLX's CUDA build if there is an NVIDIA GPU. Its wheels are large, so only such a laptop copies them."""
     with suppress(nvidia.NoDriver):
-        if nvidia.cuda_build() or not nvidia.list_gpus() or settings_of(None).gpus == ("none",):
+        if nvidia.cuda_build() or not nvidia.list_gpus() or nvidia.CPU in settings_of(None).gpus:
             return
         if not wheels:
             warn("MLX does not use the NVIDIA GPU, because the kit was made without `--extra cuda`.")
@@ -109,7 +108,7 @@ def _provide_cuda(source: KitSource, wheels: Sequence[KitFile], scratch: Path) -
 # --- the home -------------------------------------------------------------------------------------
 
 
-def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command: str, options: Sequence[str]) -> bool:
+def _set_up_home(source: KitSource, contents: KitContents, scratch: Path, command: str, options: Sequence[str]) -> bool:
     """Complete an installation that works already. Returns False if a step has failed; the others still run."""
     home, failures = default_home(), list[str]()
 
@@ -223,9 +222,9 @@ def main(step: str, place: str, scratch: str, subject: str, *options: str) -> No
     try:
         source, contents = KitSource(place), KitSource(scratch).contents()
         if step == "engines":
-            set_up_engines(source, contents, Path(scratch), Path(subject))
+            _set_up_engines(source, contents, Path(scratch), Path(subject))
         else:
-            sys.exit(not set_up_home(source, contents, Path(scratch), subject, options))
+            sys.exit(not _set_up_home(source, contents, Path(scratch), subject, options))
     except MeshinferError as error:
         sys.exit(printable(str(error)))
     except (KeyboardInterrupt, typer.Abort):
