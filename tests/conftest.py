@@ -53,6 +53,7 @@ LONG_FILES = (
     "pipeline/test_runner.py",
     "e2e/commands/test_cli_up.py",
     "e2e/commands/test_demo.py",
+    "e2e/commands/test_kit.py",
     "e2e/test_mesh_serves.py",
     "e2e/engines/test_llama_engine.py",
     "releases/test_mixed_mesh.py",

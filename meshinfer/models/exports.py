@@ -16,7 +16,7 @@ import hashlib
 import math
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -365,34 +365,25 @@ def _copy_blocks(directory: Path, file: _File, target: BinaryIO) -> Iterator[int
     """Complete `target`, and yield the size of each chunk. Blocks of an earlier attempt stay if they are intact."""
     buffer, there_bytes = memoryview(bytearray(CHUNK_BYTES)), os.fstat(target.fileno()).st_size
     paths = _part_paths(directory / file.name, file.size_bytes) if file.is_cut else [directory / file.name]
-    # A thread writes finished blocks to the disk, so that the store's final sync has little left.
-    with ThreadPoolExecutor(1) as flushing:
-        flushed: Future[None] | None = None
-        for number, checksum in enumerate(file.checksums):
-            start = number * _BLOCK_BYTES
-            length = min(_BLOCK_BYTES, file.size_bytes - start)
-            if start + length <= there_bytes:
-                digest = xxhash.xxh3_128()
-                for chunk in _chunks(Path(target.name), start, length, buffer):
-                    digest.update(chunk)
-                if digest.hexdigest() == checksum:
-                    yield length
-                    continue
-            part, block = divmod(number, _PART_BLOCKS) if file.is_cut else (0, number)
+    for number, checksum in enumerate(file.checksums):
+        start = number * _BLOCK_BYTES
+        length = min(_BLOCK_BYTES, file.size_bytes - start)
+        if start + length <= there_bytes:
             digest = xxhash.xxh3_128()
-            for chunk in _chunks(paths[part], block * _BLOCK_BYTES, length, buffer):
+            for chunk in _chunks(Path(target.name), start, length, buffer):
                 digest.update(chunk)
-                write_at(target.fileno(), start, chunk)
-                start += len(chunk)
-                yield len(chunk)
-            if digest.hexdigest() != checksum:
-                raise _damaged(paths[part])
-            if flushed is None or flushed.done():
-                if flushed:
-                    flushed.result()  # a failed write is reported by only one sync
-                flushed = flushing.submit(os.fsync, target.fileno())
-        if flushed:
-            flushed.result()
+            if digest.hexdigest() == checksum:
+                yield length
+                continue
+        part, block = divmod(number, _PART_BLOCKS) if file.is_cut else (0, number)
+        digest = xxhash.xxh3_128()
+        for chunk in _chunks(paths[part], block * _BLOCK_BYTES, length, buffer):
+            digest.update(chunk)
+            write_at(target.fileno(), start, chunk)
+            start += len(chunk)
+            yield len(chunk)
+        if digest.hexdigest() != checksum:
+            raise _damaged(paths[part])
     target.truncate(file.size_bytes)
 
 

@@ -95,8 +95,8 @@ def test_one_stick_equips_debian_and_windows_and_debian_a_third_laptop(stick: Pa
         assert "Paris" in ben.type("meshinfer", *ASK)
         # The model fits one laptop, so it is split only on request.
         anna.type(f"{COMMAND} load smollm2-135m --layers anna=20 --layers {socket.gethostname()}=10")
-        answer = ben.type("meshinfer", *ASK, "--json")
-        assert all(each in answer for each in ("Paris", '"anna"', f'"{socket.gethostname()}"'))
+        assert "Paris" in anna.type(f"{COMMAND} {shlex.join(ASK)}")
+        assert {"anna", socket.gethostname()} <= {*re.findall(r"[\w.-]+", anna.type(f"{COMMAND} ps"))}
 
 
 def test_a_failed_update_leaves_the_installation_and_the_next_one_keeps_the_home(stick: Path, room, tmp_path: Path):

@@ -29,7 +29,7 @@ _USED = re.compile(
     r"|python\w*\.exe|[^/]+\.dll|DLLs/.+|Lib/.+|Library/bin/[^/]+\.dll|info/licenses/.+"
 )
 _UNUSED = re.compile(
-    r"(^|/)(__pycache__|idlelib|test|tkinter|turtledemo|config-3[^/]+)/|/(_tkinter|_curses|readline|_test)[^/]*\.(so|pyd)$|\.pdb$|_asneeded\.so$"
+    r"(^|/)(__pycache__|idlelib|test|tkinter|turtledemo|config-3[^/]+)/|/(_tkinter|_curses|readline|_test)[^/]*\.(so|pyd)$|\.pdb$|(_asneeded|libgcc_s)\.so$"
 )
 
 
