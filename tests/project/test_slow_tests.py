@@ -118,7 +118,7 @@ def test_chaos_fails_without_scenarios(arguments: list[str], monkeypatch: pytest
 
 
 @pytest.mark.posix("chaos runs only there")
-@pytest.mark.ci
+@pytest.mark.slow
 def test_chaos_resumes_and_counts_skips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -122,10 +122,12 @@ def test_uv_follows_pips_index_login_and_certificate(laptop: Laptop) -> None:
     assert laptop.install(settings) == (0, {"library": "1 uv", "meshinfer": "9 uv"})
 
 
+@pytest.mark.slow
 def test_uv_follows_pips_proxy(laptop: Laptop) -> None:
     assert laptop.behind_a_proxy() == (0, {"library": "1 uv", "meshinfer": "9 uv"})
 
 
+@pytest.mark.slow
 def test_an_index_without_the_locked_version_gives_another(laptop: Laptop) -> None:
     laptop.locked.unlink()
     assert laptop.behind_a_proxy() == (0, {"library": "2 pip", "meshinfer": "9 pip"})

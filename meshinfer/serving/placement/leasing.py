@@ -208,8 +208,8 @@ class Leasing:
     ) -> Tried:
         """Lease and commit all seats of `candidate`. If one refuses, release all of them.
 
-        If every plan `was_refused` before, the seats are leased in order. In parallel, two planners would each get their own node first,
-        and refuse each other in every round.
+        `was_refused`: every plan of an earlier round was refused. The seats are then leased in order, because in parallel
+        two planners would each get their own node first, and refuse each other in every round.
 
         Raises:
             Refused: the instance was deleted after this attempt began, or has no epoch left.

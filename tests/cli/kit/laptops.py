@@ -56,6 +56,8 @@ def _output(process: subprocess.Popen[str], code: int) -> str:
     finally:
         process.kill()
     reader.join(1)
+    if not reader.is_alive():
+        process.stdout.close()
     sys.stdout.write(output := "".join(lines))
     assert process.returncode == code, output[-4000:]
     return output
