@@ -46,6 +46,7 @@ FOUND = {
         400203, ((0, "batch", 10592), (6.25, "bulky_batch", 18660), (9.25, "partition", 25281), (15.5, "kill", 53569))
     ),
     "two planners refuse each other": RunScript(401184, ((0, "long_request", 16998), (0, "short_request", 48725))),
+    "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
 }
 
 

@@ -193,10 +193,10 @@ class Eviction:
                 with suppress(NoRoom):
                     return await self._place(found[0])
                 await self._await_other_holders(model_id)
-            # If the planner rejects a request that fits in this node's view, some node may be unresponsive. Try another
-            # round, which can evict models on other nodes.
-            may_evict_elsewhere = found and before and rounds_left
-            if self._holders(model_id) != before or may_evict_elsewhere:
+            # If the planner rejects a request that fits in this node's view, some node may be unresponsive, and another
+            # round can evict models on other nodes. Or the planner has not yet seen an eviction by another origin.
+            may_succeed_later = found and (before or failure.reason == "memory") and rounds_left
+            if self._holders(model_id) != before or may_succeed_later:
                 continue
             shortage = None if found else await self._shortage(ladder.asks[-1])
             raise shortage or failure
