@@ -79,7 +79,7 @@ def _collect(
         shutil.copyfile(cached, libraries[common])
     needs = [too_new(libraries[level].read_bytes()) for level in usable if libraries[level].exists()]
     if all(needs):
-        raise CannotBuild(f"those of this laptop need {needs[0]}, which older systems lack")
+        raise CannotBuild(f"this laptop's builds need {needs[0]}, which older systems lack")
 
 
 def _member(name: str, wheel: Path) -> bytes:

@@ -135,8 +135,8 @@ def export_model(
 ) -> list[str]:
     """Write a stored model into `directory`, which must be empty or an export. Returns the files that were cut.
 
-    What is there already is compared, and rewritten from its first difference on. Its earlier `records` stay. A large file is cut if the disk
-    refuses it, or with `always_cuts`, for a folder that may be copied to FAT32 later.
+    An existing file is compared, and rewritten from its first difference on. The folder's earlier `records` stay. A large
+    file is cut if the disk refuses it, or with `always_cuts`, for a folder that may be copied to FAT32 later.
 
     Raises:
         CorruptModel: the stored model is damaged. OSError: `directory` cannot be written.

@@ -29,7 +29,7 @@ from meshinfer.wire.model_records import OWN, PULLED, ModelRecord
 
 @dataclass(frozen=True, slots=True)
 class ModelToExport:
-    """A stored model, with what goes along."""
+    """A stored model, with its names, own models and draft model."""
 
     manifest: Manifest
     records: tuple[ModelRecord, ...]

@@ -65,7 +65,7 @@ class KitContents:
     files: tuple[KitFile, ...]
     extras: tuple[str, ...] = ()
     lacks: tuple[tuple[str, str], ...] = ()
-    """Each is a system, and what it loses with the remedy."""
+    """Pairs of a system and a warning, which names what that system lacks and the remedy."""
 
     @property
     def systems(self) -> list[str]:

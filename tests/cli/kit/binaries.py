@@ -87,7 +87,7 @@ def _elf_libraries(name: str, content: bytes) -> set[str]:
 
 
 def _macho_libraries(name: str, content: bytes) -> set[str]:
-    """The names of the libraries that the file loads, except those of macOS."""
+    """The names of the libraries that the file loads. macOS's system libraries are left out."""
     if content[:4] == b"\xca\xfe\xba\xbe":  # a universal binary
         slices = (struct.unpack_from(">5I", content, 8 + 20 * each) for each in range(content[7]))
         content = next((content[offset:] for processor, _, offset, _, _ in slices if processor == _MACHO_ARM64), b"")

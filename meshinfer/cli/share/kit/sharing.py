@@ -147,7 +147,7 @@ def _check(wish: KitWish, stick: Path | None) -> None:
 
 
 def _release_wheels(named: Sequence[Path], kits: Sequence[Path]) -> list[Path]:
-    """The wheels that may have compiled kernels: those of `--kernels`, of earlier kits, and of `scripts/wheel`."""
+    """Find wheels that may contain compiled kernels: in `--kernels`, in the given `kits`, and in a checkout's `dist`."""
     wheels = list[Path]()
     for path in named:
         found = sorted(path.glob("meshinfer-*.whl")) if path.is_dir() else [path]
