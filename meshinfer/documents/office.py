@@ -12,7 +12,6 @@ import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from email import message_from_bytes
 from functools import partial
 
 import anydoc
@@ -33,10 +32,11 @@ from meshinfer.documents.document import (
 from meshinfer.documents.excel import excel_sheets
 from meshinfer.documents.html import read_html, with_simple_chapters
 from meshinfer.documents.marks import finished, finished_slides
+from meshinfer.documents.mime import read_saved_page
 from meshinfer.documents.office_package import OfficePackage
 from meshinfer.documents.office_parts import left_out, main_part, with_signs, with_skipped_content, with_skipped_rtf
 from meshinfer.documents.old_excel import read_old_excel
-from meshinfer.documents.open_document import open_sheets
+from meshinfer.documents.open_sheets import open_sheets
 from meshinfer.documents.pictures import is_icon, rendered
 from meshinfer.documents.sheets import workbook_text
 
@@ -197,10 +197,9 @@ def _inserted(file: bytes, path: str, depth: int) -> Extracted:
         if file.startswith((b"PK", b"{\\rtf")) and depth <= _DEEPEST_INSERT:
             return _read(file, path, office_format(file, path), depth)
         if re.match(rb"(?i)\W*(MIME-Version|From|Content-Type):", file):
-            parts = message_from_bytes(file.lstrip(b"\xef\xbb\xbf \r\n")).walk()
-            page = next((each for each in parts if each.get_content_type() == "text/html"), None)
-            content = page.get_payload(decode=True) if page else None
-            file, path = content if isinstance(content, bytes) else b"", "page.html"
+            if text := read_saved_page(file.lstrip(b"\xef\xbb\xbf \r\n"), path).text:
+                return Extracted(text)
+            raise damaged(path)
         if not file or is_binary(file) or file.startswith((b"PK", b"{\\rtf")):
             raise damaged(path)
         if path.lower().endswith(".txt"):

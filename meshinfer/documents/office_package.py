@@ -35,6 +35,8 @@ _PARSER = etree.XMLParser(recover=True, **_OPTIONS)
 class OfficePackage:
     """The parts of a ZIP archive, with the changes that are made to them."""
 
+    _compression = zipfile.ZIP_STORED
+
     def __init__(self, archive: zipfile.ZipFile) -> None:
         self._archive = archive
         self._names = {_key(name): name for name in archive.namelist()}
@@ -43,16 +45,22 @@ class OfficePackage:
     def paths(self, pattern: str) -> list[str]:
         return sorted(path for path in self._names.values() if re.fullmatch(pattern, path))
 
+    def has(self, path: str) -> bool:
+        return _key(path) in self._names
+
     def read(self, path: str) -> bytes:
         """The content of the part at `path`. Empty if the part is missing."""
-        return self._archive.read(self._names[_key(path)]) if _key(path) in self._names else b""
+        return self._archive.read(self._names[_key(path)]) if self.has(path) else b""
 
     def root(self, path: str) -> Element:
         """The root element of a part, including any edits. A part that is missing or not XML gives an empty element."""
         if _key(path) in self._edited:
             return self._edited[_key(path)]
-        root = etree.fromstring(data, _PARSER) if (data := self.read(path)).strip() else None
+        root = self._parsed(self.read(path)) if self.has(path) else None
         return etree.Element("empty") if root is None else root
+
+    def _parsed(self, xml: bytes) -> Element | None:
+        return etree.fromstring(xml, _PARSER) if xml.strip() else None
 
     def edited(self, path: str) -> Element:
         """Like `root`, but changes to the returned element are included when the package is saved."""
@@ -101,8 +109,12 @@ class OfficePackage:
         out = io.BytesIO()
         with zipfile.ZipFile(out, "w") as archive:
             for key, path in self._names.items():
-                root = self._edited.get(key)
-                archive.writestr(path, self.read(path) if root is None else etree.tostring(root, encoding="utf-8"))
+                if key in self._edited:
+                    data = etree.tostring(self._edited[key], encoding="UTF-8", xml_declaration=True, standalone=True)
+                else:
+                    data = self.read(path)
+                # OpenDocument requires an uncompressed `mimetype`.
+                archive.writestr(path, data, zipfile.ZIP_STORED if key == "mimetype" else self._compression)
         return out.getvalue()
 
 

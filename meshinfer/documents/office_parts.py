@@ -21,8 +21,9 @@ from meshinfer.documents.office_package import (
     local_name,
     text_slots,
 )
-from meshinfer.documents.open_document import UNSHOWN, amend_open_document, open_text
-from meshinfer.documents.recovery import missing_words, recover
+from meshinfer.documents.open_document import amend_open_document, open_text
+from meshinfer.documents.open_elements import UNSHOWN
+from meshinfer.documents.recovery import missing_words, paragraph_of, recover
 from meshinfer.documents.rtf import with_skipped_rtf
 from meshinfer.documents.slides import amend_slides, slide_text
 from meshinfer.documents.word import amend_word, word_text
@@ -107,12 +108,8 @@ def left_out(archive: zipfile.ZipFile, text: str) -> list[str]:
         choose_alternatives(root)
         lines: dict[Element, list[str]] = {}
         for slot in _content(root) if path == main else ((each, "text") for each in root.iter("{*}t") if each.text):
-            holder = holder_of(slot)
-            if path == main or next(holder.iterancestors("{*}oMath"), None) is None:
-                owner = next(
-                    (each for each in (holder, *holder.iterancestors()) if local_name(each) in ("p", "h")), holder
-                )
-                lines.setdefault(owner, []).append(getattr(*slot))
+            if path == main or next(holder_of(slot).iterancestors("{*}oMath"), None) is None:
+                lines.setdefault(paragraph_of(slot), []).append(getattr(*slot))
         lost = {*missing_words((piece for pieces in lines.values() for piece in pieces), text)}
         found += [" ".join("".join(pieces).split()) for pieces in lines.values() if lost.intersection(pieces)]
         for kind, target in package.relations(path).values():

@@ -27,7 +27,7 @@ Returns a new child element that shows the text, or None if the parent cannot sh
 def recover(slots: Sequence[TextSlot], wrap: Wrap, convert: Callable[[], str]) -> None:
     """Find the slots whose text `convert` loses, and repeat that text in the nearest element that is converted."""
     texts: list[str] = [getattr(*slot) for slot in slots]
-    owners = [_paragraph_of(slot) for slot in slots]
+    owners = [paragraph_of(slot) for slot in slots]
     probes = {each: wrap(each, f"{PROBE}{at}{PROBE}") for at, each in enumerate(dict.fromkeys(owners), len(slots))}
     for at, slot in enumerate(slots):
         setattr(*slot, f"{PROBE}{at}{PROBE}" if texts[at].strip() else texts[at])
@@ -61,7 +61,8 @@ def recover(slots: Sequence[TextSlot], wrap: Wrap, convert: Callable[[], str]) -
                 anchor.addnext(new)
 
 
-def _paragraph_of(slot: TextSlot) -> Element:
+def paragraph_of(slot: TextSlot) -> Element:
+    """The nearest paragraph, list item or cell around a slot, or else the element that holds it."""
     holder = holder_of(slot)
     return next((each for each in (holder, *holder.iterancestors()) if local_name(each) in _PARAGRAPHS), holder)
 

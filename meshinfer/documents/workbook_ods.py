@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 
+from meshinfer.documents.office_package import Element
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
     ADDED_COLUMN_CHARACTERS,
@@ -17,7 +18,7 @@ from meshinfer.documents.workbook import (
     CellValue,
     other_format,
 )
-from meshinfer.documents.workbook_package import WorkbookPackage, XmlElement, appended
+from meshinfer.documents.workbook_package import WorkbookPackage, appended
 
 _OFFICE, _STYLE, _TABLE, _TEXT, _FO = (
     f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}"
@@ -46,7 +47,7 @@ class OpenWorkbook:
         """
         table, values = self._tables[name], dict(added)
         indexes, count = sorted(values), max(map(len, values.values()))
-        self._package.replace("content.xml", self._root)
+        self._package.replaced("content.xml", self._root)
         self._add_styles()
         for rows, element in [*_spans(table.iter(f"{_TABLE}table-row"), _ROWS)]:
             rest, start = element, rows.start
@@ -82,11 +83,11 @@ class OpenWorkbook:
                 appended(style, f"{family}-properties", properties)
 
 
-def _cells(row: XmlElement) -> list[XmlElement]:
+def _cells(row: Element) -> list[Element]:
     return [*row.iterchildren(_CELL, f"{_TABLE}covered-table-cell")]
 
 
-def _spans(elements: Iterable[XmlElement], repeated: str) -> Iterator[tuple[range, XmlElement]]:
+def _spans(elements: Iterable[Element], repeated: str) -> Iterator[tuple[range, Element]]:
     """Yield each element with the row or column indexes that it covers, according to its `repeated` attribute."""
     start = 0
     for element in elements:
@@ -95,7 +96,7 @@ def _spans(elements: Iterable[XmlElement], repeated: str) -> Iterator[tuple[rang
         start = end
 
 
-def _split(element: XmlElement, repeated: str, count: int) -> XmlElement:
+def _split(element: Element, repeated: str, count: int) -> Element:
     """Split a repeated row or cell after `count` repetitions.
 
     Returns the element with the rest, or `element` if unsplit.
@@ -109,7 +110,7 @@ def _split(element: XmlElement, repeated: str, count: int) -> XmlElement:
     return rest
 
 
-def _overwrite(old: Sequence[XmlElement], start: int, new: Sequence[XmlElement]) -> None:
+def _overwrite(old: Sequence[Element], start: int, new: Sequence[Element]) -> None:
     """Replace the cells or columns from index `start` on with `new`. `start` must be above 0."""
     spans, end = [*_spans(old, _COLUMNS)], start + len(new)
     last = old[-1]
@@ -126,7 +127,7 @@ def _overwrite(old: Sequence[XmlElement], start: int, new: Sequence[XmlElement])
         last.addnext(element)
 
 
-def _new_cell(row: XmlElement, value: CellValue, style: str) -> XmlElement:
+def _new_cell(row: Element, value: CellValue, style: str) -> Element:
     cell = appended(row, _CELL, {_STYLE_NAME: style})
     if isinstance(value, bool):
         cell.attrib.update({f"{_OFFICE}value-type": "boolean", f"{_OFFICE}boolean-value": str(value).lower()})

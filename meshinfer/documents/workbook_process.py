@@ -90,7 +90,7 @@ def _read(archive: zipfile.ZipFile, name: str, chosen: str) -> _Reply:
     from meshinfer.documents.excel import excel_sheets
     from meshinfer.documents.office_package import OfficePackage
     from meshinfer.documents.office_parts import main_part
-    from meshinfer.documents.open_document import open_sheets
+    from meshinfer.documents.open_sheets import open_sheets
 
     def wanted(sheet_name: str) -> int:
         return MAX_ROWS * (sheet_name == chosen) if chosen else _FIRST_ROWS

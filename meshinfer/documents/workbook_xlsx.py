@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
-from urllib.parse import unquote
 
+from meshinfer.documents.office_package import Element
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
     ADDED_COLUMN_CHARACTERS,
@@ -15,7 +14,7 @@ from meshinfer.documents.workbook import (
     CellValue,
     other_format,
 )
-from meshinfer.documents.workbook_package import WorkbookPackage, XmlElement, appended
+from meshinfer.documents.workbook_package import WorkbookPackage, appended
 
 _PLACE = re.compile(r"([A-Z]{1,3})\$?([0-9]+)")
 
@@ -27,7 +26,7 @@ class ExcelWorkbook:
         self._package = package
         self._path = self._related("", "officeDocument")
         self._book = package.root(self._path if self._path.endswith(".xml") else "")
-        paths = self._relations(self._path, "worksheet")
+        paths = {key: path for key, (kind, path) in package.relations(self._path).items() if kind == "worksheet"}
         self._sheets = {
             each.get("name"): (paths[value], each)
             for each in self._book.iterfind("{*}sheets/{*}sheet")
@@ -44,7 +43,7 @@ class ExcelWorkbook:
         `header` is the header row's index, or -1 without one.
         """
         path, values = self._sheets[name][0], dict(added)
-        root = self._package.replace(path, self._package.root(path))
+        root = self._package.edited(path)
         columns = range(width, width + max(map(len, values.values())))
         style = self._text_style()
         for index, row in _rows(root):
@@ -70,17 +69,17 @@ class ExcelWorkbook:
         styles = self._styles.find("{*}cellXfs")
         if styles is None or not len(styles):
             return "0"
-        self._package.replace(self._related(self._path, "styles"), self._styles)
+        self._package.replaced(self._related(self._path, "styles"), self._styles)
         plain = dict.fromkeys(("numFmtId", "fontId", "fillId", "borderId"), "0")
         style = appended(styles, "xf", plain | {"quotePrefix": "1", "applyAlignment": "1"})
         appended(style, "alignment", {"wrapText": "1"})
         styles.set("count", str(count := len(styles.findall("{*}xf"))))
         return str(count - 1)
 
-    def _extend_filters(self, name: str, root: XmlElement, header: int, columns: range, names: Sequence[str]) -> None:
+    def _extend_filters(self, name: str, root: Element, header: int, columns: range, names: Sequence[str]) -> None:
         """Extend a filter or table that ends just before the new columns, so that sorting also moves the results."""
 
-        def extend(element: XmlElement) -> bool:
+        def extend(element: Element) -> bool:
             rows, old = _area(element.get("ref") or "A1")
             if is_beside := rows.start == header and old.stop == columns.start:
                 element.set("ref", f"{column_name(old.start)}{header + 1}:{column_name(columns[-1])}{rows.stop}")
@@ -89,41 +88,32 @@ class ExcelWorkbook:
         if any(map(extend, root.iterfind("{*}autoFilter"))):
             sheet = self._sheets[name][1]
             number = str(sheet.getparent().index(sheet))
-            for each in self._package.replace(self._path, self._book).iterfind("{*}definedNames/{*}definedName"):
+            for each in self._package.replaced(self._path, self._book).iterfind("{*}definedNames/{*}definedName"):
                 if (each.get("name"), each.get("localSheetId")) == ("_xlnm._FilterDatabase", number):
                     each.text = re.sub(r"[A-Z]+(?=\$\d+\Z)", column_name(columns[-1]), each.text or "")
-        for path in self._relations(self._sheets[name][0], "table").values():
+        for path in self._package.related(self._sheets[name][0], "table"):
             table = self._package.root(path)
             listed = table.find("{*}tableColumns")
             is_plain = table.get("tableType", "worksheet") == "worksheet" and table.get("headerRowCount") != "0"
             if listed is not None and is_plain and extend(table):
-                any(map(extend, self._package.replace(path, table).iterfind("{*}autoFilter")))
+                any(map(extend, self._package.replaced(path, table).iterfind("{*}autoFilter")))
                 last = max(int(each.get("id")) for each in listed.iterfind("{*}tableColumn"))
                 for number, each in enumerate(names, last + 1):
                     appended(listed, "tableColumn", {"id": str(number), "name": _escaped(each)})
                 listed.set("count", str(len(listed)))
 
-    def _relations(self, path: str, kind: str) -> dict[str, str]:
-        """The paths of the parts of this kind to which a part refers, by their ids."""
-        folder, name = posixpath.split(path)
-        return {
-            each.get("Id"): posixpath.normpath(posixpath.join(folder, unquote(each.get("Target")))).lstrip("/")
-            for each in self._package.root(posixpath.join(folder, "_rels", f"{name}.rels")).iter("{*}Relationship")
-            if each.get("Type", "").endswith(f"/{kind}")
-        }
-
     def _related(self, path: str, kind: str) -> str:
-        return next(iter(self._relations(path, kind).values()), "")
+        return next(iter(self._package.related(path, kind)), "")
 
 
-def _rows(root: XmlElement) -> Iterator[tuple[int, XmlElement]]:
+def _rows(root: Element) -> Iterator[tuple[int, Element]]:
     index = -1
     for row in root.iterfind("{*}sheetData/{*}row"):
         index = int(row.get("r") or index + 2) - 1
         yield index, row
 
 
-def _cells(row: XmlElement) -> Iterator[tuple[int, XmlElement]]:
+def _cells(row: Element) -> Iterator[tuple[int, Element]]:
     index = -1
     for cell in row.iterchildren("{*}c"):
         place = cell.get("r")
@@ -142,7 +132,7 @@ def _escaped(text: str) -> str:
     return re.sub(r"_(?=x[0-9A-Fa-f]{4}_)", "_x005F_", text)
 
 
-def _new_cell(row: XmlElement, value: CellValue, style: str) -> XmlElement:
+def _new_cell(row: Element, value: CellValue, style: str) -> Element:
     cell = appended(row, "c")
     if not isinstance(value, str):
         cell.set("t", "b" if isinstance(value, bool) else "n")
@@ -154,7 +144,7 @@ def _new_cell(row: XmlElement, value: CellValue, style: str) -> XmlElement:
     return cell
 
 
-def _set_widths(root: XmlElement, columns: range) -> None:
+def _set_widths(root: Element, columns: range) -> None:
     """Make these columns wide and visible. The other columns' settings stay."""
     if (settings := root.find("{*}cols")) is None:
         root.find("{*}sheetData").addprevious(settings := appended(root, "cols"))
