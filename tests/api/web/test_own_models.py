@@ -12,7 +12,6 @@ PROMPT = 'Say "<b>no</b>".\n# always'
 
 def test_an_own_model_from_creation_to_deletion(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     with open_page(start_node(), "#/models") as page:
-        page.on("dialog", lambda dialog: dialog.accept())
         page.get_by_role("button", name="Create a model").click()
         page.get_by_label("Name", exact=True).fill("clerk:v1")
         page.get_by_label("System prompt").fill(PROMPT)
