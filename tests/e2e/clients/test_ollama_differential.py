@@ -16,6 +16,7 @@ import pytest
 
 from meshinfer.api.parameters.model_defaults import checked_parameters
 from meshinfer.models.modelfile import parse_modelfile
+from meshinfer.models.sampling import NOT_WITH_TOOLS
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, local_mesh
 from tests.e2e.ollama_cases import HIDDEN, Cases, write_scripted_model
@@ -73,7 +74,7 @@ class Side:
         return found | {"text": re.sub("|".join(map(re.escape, HIDDEN)), "", text or ""), "end": end}
 
 
-def _differs_by_design(settings: dict[str, Any], body: dict[str, Any]) -> tuple[str, ...]:
+def _differs_by_design(way: str, settings: dict[str, Any], body: dict[str, Any]) -> tuple[str, ...]:
     """The parts of an outcome that may differ."""
     messages, template = body.get("messages", [{}]), settings["template"]
     has_calls = any("tool_calls" in each for each in messages)
@@ -83,7 +84,13 @@ def _differs_by_design(settings: dict[str, Any], body: dict[str, Any]) -> tuple[
     thinks_otherwise = "template" in body and (".Thinking" in body["template"]) != (".Thinking" in template)
     has_other_prompt = precedes_examples or thinks_otherwise or (has_calls and ".ToolCalls" not in template)
     may_precede_call = "tools" in body and "\n" in (settings | body["options"]).get("stop", ())
-    return (*(("prompt", "prompt tokens") if has_other_prompt else ()), *(("tokens",) if may_precede_call else ()))
+    stored_penalties = [settings.get(name) for name in NOT_WITH_TOOLS if name not in body.get("options", body)]
+    drops_penalty = way == "followed" and "tools" in body and any(stored_penalties)
+    return (
+        *(("prompt", "prompt tokens") if has_other_prompt else ()),
+        *(("tokens",) if may_precede_call else ()),
+        *(("tokens", "text", "end") if drops_penalty else ()),
+    )
 
 
 def _create(way: str, lines: list[str], sides: tuple[Side, Side], name: str, ollama: RealOllama, home: Path) -> None:
@@ -126,7 +133,7 @@ def test_modelfiles_and_requests_mean_what_they_mean_in_ollama(
             if "error" in expected:
                 assert "does not support" in str(expected), (body, expected)
                 continue
-            found, free = ours.outcome(route, body), _differs_by_design(settings, body)
+            found, free = ours.outcome(route, body), _differs_by_design(way, settings, body)
             compared += 1
             ends.add(expected["end"])
             if wrong := {part: (it, found.get(part, found)) for part, it in expected.items() if part not in free and it != found.get(part)}:  # fmt: skip
