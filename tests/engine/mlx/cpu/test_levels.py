@@ -55,6 +55,7 @@ def test_the_arithmetic_compiles_for_each_level(level: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the compilers are those of an x86-64 machine")
 @pytest.mark.parametrize("level", EMULATED)
 def test_the_arithmetic_is_right_on_the_oldest_processor_of_each_level(level: str, tmp_path: Path) -> None:
