@@ -15,7 +15,8 @@ from scripts.passes import ROOT, SLOW_PASSES, Passes, code_version, is_same_code
 
 _RUN_PROGRAMS = ("tests/cli", "tests/e2e", "tests/project", "tests/releases")
 """These start commands and scripts, so their imports do not show all that they run."""
-_OPTIONS = ("-rfEs", "--hypothesis-profile=full")
+_OPTIONS = ("-rfEs", "--hypothesis-profile=full", "--strict-skips")
+"""Skips are strict, or a machine that lacks a part's tools would record a pass for tests that never ran."""
 WINE_PARTS = {
     "system": "system base caches serving",
     "network": "transport mesh/test_address_book.py mesh/test_discovery_libp2p.py mesh/test_lan_access.py",

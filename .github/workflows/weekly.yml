@@ -38,7 +38,7 @@ jobs:
       - name: Install the tools of slow tests
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -y -qq nftables nginx faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu
+          sudo apt-get install -y -qq nftables nginx faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu fusefat dosfstools
           ./scripts/test-slow --list
           .venv/bin/python -m pip install -e ".[clients]"
       - name: Run as root, for network namespaces
