@@ -86,6 +86,7 @@ def published_tensors(converted: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def published(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    pytest.importorskip("mlx_vlm")
     converted, directory = tmp_path_factory.mktemp("converted"), tmp_path_factory.mktemp("published")
     write_model(converted, "mistral5", vocab_size=VOCABULARY)
     loaded: Any = mx.load(str(converted / "model.safetensors"))
