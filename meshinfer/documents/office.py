@@ -197,9 +197,9 @@ def _inserted(file: bytes, path: str, depth: int) -> Extracted:
         if file.startswith((b"PK", b"{\\rtf")) and depth <= _DEEPEST_INSERT:
             return _read(file, path, office_format(file, path), depth)
         if re.match(rb"(?i)\W*(MIME-Version|From|Content-Type):", file):
-            if text := read_saved_page(file.lstrip(b"\xef\xbb\xbf \r\n"), path).text:
-                return Extracted(text)
-            raise damaged(path)
+            if b"text/html" not in file.lower():
+                raise damaged(path)
+            return Extracted(read_saved_page(file.lstrip(b"\xef\xbb\xbf \r\n"), path).text)
         if not file or is_binary(file) or file.startswith((b"PK", b"{\\rtf")):
             raise damaged(path)
         if path.lower().endswith(".txt"):

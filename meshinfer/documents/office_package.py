@@ -108,11 +108,11 @@ class OfficePackage:
     def saved(self) -> bytes:
         out = io.BytesIO()
         with zipfile.ZipFile(out, "w") as archive:
-            for key, path in self._names.items():
-                if key in self._edited:
+            for path in dict.fromkeys(self._archive.namelist()):
+                if (key := _key(path)) in self._edited:
                     data = etree.tostring(self._edited[key], encoding="UTF-8", xml_declaration=True, standalone=True)
                 else:
-                    data = self.read(path)
+                    data = self._archive.read(path)
                 # OpenDocument requires an uncompressed `mimetype`.
                 archive.writestr(path, data, zipfile.ZIP_STORED if key == "mimetype" else self._compression)
         return out.getvalue()

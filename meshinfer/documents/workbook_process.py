@@ -111,7 +111,7 @@ def _read(archive: zipfile.ZipFile, name: str, chosen: str) -> _Reply:
 
 
 def main() -> None:
-    from meshinfer.documents import excel, office_parts  # noqa: F401  # pyright: ignore[reportUnusedImport] - see `serve_parser`
+    from meshinfer.documents import excel, office_parts, open_sheets  # noqa: F401  # pyright: ignore[reportUnusedImport] - see `serve_parser`
     from meshinfer.documents.workbook_ods import OpenWorkbook
     from meshinfer.documents.workbook_package import WorkbookPackage
     from meshinfer.documents.workbook_xlsx import ExcelWorkbook
