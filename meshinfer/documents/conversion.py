@@ -19,6 +19,12 @@ _LOOKAHEAD = 8
 
 The very next one may not match, because a code block can contain text that looks like a table.
 """
+_OTHER_OPEN_TEXT = re.compile(rb"PK.{28}mimetypeapplication/vnd\.oasis\.opendocument\.text-", re.DOTALL)
+
+
+def anydoc_format(file: bytes) -> str | None:
+    """The format of a file, as anydoc names it. anydoc does not recognise LibreOffice's web and master documents."""
+    return anydoc.format_from_bytes(file) or ("odt" if _OTHER_OPEN_TEXT.match(file) else None)
 
 
 def raw_markdown(file: bytes, name: str, kind: str | None = None) -> str:
@@ -26,12 +32,14 @@ def raw_markdown(file: bytes, name: str, kind: str | None = None) -> str:
 
     Raises BadInput if anydoc cannot convert it.
     """
+    kind = kind or anydoc_format(file)
     with _refusals(name):
         return anydoc.to_markdown_bytes(file, cast("Any", kind), ocr="reject")  # "hosted" would upload the file
 
 
 def converted(file: bytes, name: str, kind: str | None = None) -> tuple[str, list[anydoc.Asset]]:
     """Like `raw_markdown`, but fills in merged cells, and also returns the pictures and embedded objects."""
+    kind = kind or anydoc_format(file)
     text = raw_markdown(file, name, kind)
     with _refusals(name):
         document = anydoc.to_document(file, cast("Any", kind))

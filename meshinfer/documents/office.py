@@ -19,7 +19,7 @@ import anydoc
 from meshinfer.base.decoding import decode_with_guess, is_binary
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes
-from meshinfer.documents.conversion import converted, raw_markdown
+from meshinfer.documents.conversion import anydoc_format, converted, raw_markdown
 from meshinfer.documents.document import (
     LITTLE_CHARACTERS,
     MAX_UNPACKED_BYTES,
@@ -71,7 +71,7 @@ def office_format(file: bytes, name: str) -> str:
     is_compound = file.startswith(_COMPOUND_FILE)
     if is_compound and "EncryptedPackage".encode("utf-16-le") in file:
         raise protected(name)
-    kind = anydoc.format_from_bytes(file) or ""
+    kind = anydoc_format(file) or ""
     is_cut_off = file.startswith(b"PK") and not zipfile.is_zipfile(io.BytesIO(file))
     if not kind and (is_cut_off or has_document_extension(name)):
         raise damaged(name)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import io
 import re
+import zipfile
 
 import pytest
 
@@ -46,6 +48,15 @@ def test_a_letter_arrives_whole(kind: str):
         assert text in document.text
     assert kind == "pdf" or re.search(r"\[comment: +Ask about pets\. ?]", document.text)
     assert (document.format, rows_in(document.text), document.notices) == (kind, ROWS, ())
+
+
+@pytest.mark.ci
+def test_a_web_document_of_libreoffice_is_read_as_a_text_document():
+    file = office_file(*LETTER, "odt")
+    with zipfile.ZipFile(io.BytesIO(file)) as usual, zipfile.ZipFile(web := io.BytesIO(), "w") as archive:
+        for name in usual.namelist():
+            archive.writestr(name, usual.read(name).replace(b"opendocument.text", b"opendocument.text-web"))
+    assert read(web.getvalue(), "web.odt", with_pictures=False).text == saved(LETTER, "odt").text
 
 
 @formats("xlsx", "ods", "xls")
