@@ -40,6 +40,8 @@ jobs:
           sudo apt-get update -qq
           sudo apt-get install -y -qq nftables nginx faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu fusefat dosfstools
           ./scripts/test-slow --list
-          .venv/bin/python -m pip install -e ".[clients]"
+      - name: Install the clients' libraries
+        if: matrix.parts == 'tests' # they change locked versions, from which Wine's environment is derived
+        run: .venv/bin/python -m pip install -e ".[clients]"
       - name: Run as root, for network namespaces
         run: sudo -E env "PATH=$PATH" ./scripts/test-slow --restart ${{ matrix.parts }}
