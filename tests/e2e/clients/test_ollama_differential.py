@@ -74,7 +74,7 @@ class Side:
         return found | {"text": re.sub("|".join(map(re.escape, HIDDEN)), "", text or ""), "end": end}
 
 
-def _differs_by_design(way: str, settings: dict[str, Any], body: dict[str, Any]) -> tuple[str, ...]:
+def _differs_by_design(settings: dict[str, Any], body: dict[str, Any], *, is_from_store: bool) -> tuple[str, ...]:
     """The parts of an outcome that may differ."""
     messages, template = body.get("messages", [{}]), settings["template"]
     has_calls = any("tool_calls" in each for each in messages)
@@ -85,7 +85,7 @@ def _differs_by_design(way: str, settings: dict[str, Any], body: dict[str, Any])
     has_other_prompt = precedes_examples or thinks_otherwise or (has_calls and ".ToolCalls" not in template)
     may_precede_call = "tools" in body and "\n" in (settings | body["options"]).get("stop", ())
     stored_penalties = [settings.get(name) for name in NOT_WITH_TOOLS if name not in body.get("options", body)]
-    drops_penalty = way == "followed" and "tools" in body and any(stored_penalties)
+    drops_penalty = is_from_store and "tools" in body and any(stored_penalties)
     return (
         *(("prompt", "prompt tokens") if has_other_prompt else ()),
         *(("tokens",) if may_precede_call else ()),
@@ -125,6 +125,7 @@ def test_modelfiles_and_requests_mean_what_they_mean_in_ollama(
     differences, compared, ends = list[Any](), 0, set[str]()
     for index in range(models):
         way = WAYS[index % len(WAYS)]
+        is_from_store = "followed" in (way, WAYS[(index - 1) % len(WAYS)])  # the next model inherits from that one
         _create(way, cases.modelfile(inherits=way == "name"), sides, f"case-{seed}-{index}", ollama, home)
         settings, own = theirs.settings(), ours.settings()
         differences += [(way, name, settings.get(name), own.get(name)) for name in settings | own if settings.get(name) != own.get(name)]  # fmt: skip
@@ -133,7 +134,7 @@ def test_modelfiles_and_requests_mean_what_they_mean_in_ollama(
             if "error" in expected:
                 assert "does not support" in str(expected), (body, expected)
                 continue
-            found, free = ours.outcome(route, body), _differs_by_design(way, settings, body)
+            found, free = ours.outcome(route, body), _differs_by_design(settings, body, is_from_store=is_from_store)
             compared += 1
             ends.add(expected["end"])
             if wrong := {part: (it, found.get(part, found)) for part, it in expected.items() if part not in free and it != found.get(part)}:  # fmt: skip
