@@ -30,7 +30,7 @@ class WorkbookPackage(OfficePackage):
             raise protected(name)
 
     def _parsed(self, xml: bytes) -> Element:
-        """Raises XMLSyntaxError for a damaged part, because saving a repaired one could lose the user's cells."""
+        """Parse strictly: a damaged part raises XMLSyntaxError, because a repair could drop the user's cells."""
         return etree.fromstring(xml, _PARSER)
 
 

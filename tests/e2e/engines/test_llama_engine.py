@@ -36,7 +36,7 @@ print(max(row.max() - row[token] for row, token in zip(model.scores[start - 1 :]
 
 
 def shortfall(model_store: Path, question: str, answer: str) -> float:
-    """The most by which a token of the answer is below the best logit of the binding, with its own template and tokenizer."""
+    """The largest gap between the top logit and that of the answer's token, according to plain llama-cpp-python."""
     (file,) = stored_gguf(ModelStore(model_store).path(MODEL))
     return float(subprocess.check_output([sys.executable, "-c", SHORTFALL, file, question, answer]))
 
