@@ -3,7 +3,7 @@
 A runner serves its seat with the product's own `pipeline.seat_loop.SeatLoop`: scheduler, batching, prefix cache,
 resume, sampling and counters are real. Its engine is exact (`testing.exact_engine`), so all tokens are known in
 advance. Its engine thread and its channels are virtual (`testing.virtual_seat`). `FakeRunner` stands for the process
-around them, `runner.py`.
+around them, `seat_process.py`.
 
 `FakeFabric` connects the runners. It kills, stops and resumes the runners of a node, as `SimNetwork` does with agents.
 The simulated network's latency and partitions also apply to channels. Every step is reported to `witness` with its

@@ -398,6 +398,12 @@ def test_short_jobs_print_one_line_of_json(model: Path, tmp_path: Path):
     assert {"computes_float32", "accelerator", "device_memory_bytes", "blas"} <= set(answer)
 
 
+def test_a_short_job_starts_without_the_pipeline():
+    code = "import sys, meshinfer.runner; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"meshinfer.pipeline", "numpy"} & {*modules}
+
+
 @pytest.mark.skipif(bool(why_not_hang()), reason=why_not_hang() or "it can")
 def test_heartbeats_show_a_hanging_step(start_pipeline: StartPipeline, model: Path, monkeypatch: pytest.MonkeyPatch):
     # With the CPU kernels, a tiny model could be stopped while it builds a graph, and so holds the GIL.

@@ -24,6 +24,7 @@ from meshinfer.engine.mlx.cpu.build import spare_mlx
 from meshinfer.system.files import cache_directory, move, remove_tree, temporary_directory
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.installer import free_libraries, install_packages
+from meshinfer.system.native.gpu_backends import hide_gpus
 
 
 def use_cuda() -> bool:
@@ -47,6 +48,14 @@ def use_cuda() -> bool:
     # length of a prompt or a speculative step is a miss.
     os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
     return True
+
+
+def choose_gpus(*, only_cpu: bool) -> None:
+    """Select the GPUs that are visible to llama.cpp. Call this before it starts its backends."""
+    if only_cpu:
+        hide_gpus()
+    else:
+        use_cuda()  # If the machine runs one node per GPU, this exposes only this node's GPU.
 
 
 def spare_the_gpu() -> None:
