@@ -11,9 +11,10 @@ same steps with shorter timeouts.
 from __future__ import annotations
 
 import faulthandler
-from collections.abc import Sequence
+import gc
+from collections.abc import Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -92,12 +93,27 @@ def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
             err.print(with_home(note, settings.home), style="dim", soft_wrap=True)
 
 
+@contextmanager
+def _without_collections() -> Generator[None]:
+    """Pause garbage collection during imports, and exempt their objects from later collections.
+
+    Collections would take a sixth of the time of the agent's imports, and free only 1 MB.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -> None:
     steps.tell("starting: loading libraries …")  # the imports below take seconds, mostly for libp2p
-    import trio
+    with _without_collections():
+        import trio
 
-    from meshinfer.agent import run_agent
-    from meshinfer.api.admin.notices import News
+        from meshinfer.agent import run_agent
+        from meshinfer.api.admin.notices import News
 
     news, first_model = News(), FirstModel()
     # Model suggestions need the planner, which would stall the event loop.
