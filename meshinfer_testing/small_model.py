@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
+from contextlib import suppress
 from pathlib import Path
 
 import platformdirs
 
 from meshinfer.models.catalogue import SMOLLM2_ID
+from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.pipeline.grammars import REMEMBERED_SECONDS
 from meshinfer.system.host import is_windows
 
 
@@ -23,6 +27,11 @@ def small_model_store() -> Path:
     # Not "models": there, earlier versions have left the model in their converted form, which a pull keeps.
     root = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "gguf-models"
     pull(SMOLLM2_ID, ModelStore(root), lambda _: None)
+    # After one test of structured output, every later runner of this model would start a grammar process, for 1.3 s.
+    # The marker is aged and not deleted, because another test may be copying the directory.
+    expired = time.time() - REMEMBERED_SECONDS
+    with suppress(FileNotFoundError):
+        os.utime(root / SMOLLM2_ID / FORMATS_USED, (expired, expired))
     return root
 
 

@@ -12,7 +12,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer_testing.small_model import small_model_store
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def model_store() -> Path:
     """A model store with smollm2-135m. Tests link it into homes and must not change it."""
     try:

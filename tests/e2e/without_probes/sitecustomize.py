@@ -7,15 +7,13 @@ otherwise run two processes for that.
 import os
 import sys
 
-import trio.lowlevel
-
 if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
     import hashlib
     import pickle
     from contextlib import suppress
     from pathlib import Path
 
-    import trio
+    import trio.lowlevel
 
     from meshinfer.models.engine_jobs import run_engine
     from meshinfer.serving.machine import devices, facts
