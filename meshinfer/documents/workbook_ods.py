@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 
 from meshinfer.documents.office_package import Element
+from meshinfer.documents.open_elements import OFFICE, TABLE, TEXT
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
     ADDED_COLUMN_CHARACTERS,
@@ -20,12 +21,9 @@ from meshinfer.documents.workbook import (
 )
 from meshinfer.documents.workbook_package import WorkbookPackage, appended
 
-_OFFICE, _STYLE, _TABLE, _TEXT, _FO = (
-    f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}"
-    for name in ("office", "style", "table", "text", "xsl-fo-compatible")
-)
-_ROWS, _COLUMNS = f"{_TABLE}number-rows-repeated", f"{_TABLE}number-columns-repeated"
-_CELL, _COLUMN, _STYLE_NAME = f"{_TABLE}table-cell", f"{_TABLE}table-column", f"{_TABLE}style-name"
+_STYLE, _FO = (f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}" for name in ("style", "xsl-fo-compatible"))
+_ROWS, _COLUMNS = f"{TABLE}number-rows-repeated", f"{TABLE}number-columns-repeated"
+_CELL, _COLUMN, _STYLE_NAME = f"{TABLE}table-cell", f"{TABLE}table-column", f"{TABLE}style-name"
 _ADDED_CELL, _ADDED_COLUMN = "meshinfer-cell", "meshinfer-column"
 _FILTER = re.compile(r"(.*\.\$?[A-Z]+\$?(\d+):.*\.\$?)([A-Z]+)(\$?\d+)")
 
@@ -35,8 +33,8 @@ class OpenWorkbook:
 
     def __init__(self, package: WorkbookPackage) -> None:
         self._package, self._root = package, package.root("content.xml")
-        tables = self._root.iterfind(f"{_OFFICE}body/{_OFFICE}spreadsheet/{_TABLE}table")
-        self._tables = {each.get(f"{_TABLE}name") or f"Sheet{number}": each for number, each in enumerate(tables, 1)}
+        tables = self._root.iterfind(f"{OFFICE}body/{OFFICE}spreadsheet/{TABLE}table")
+        self._tables = {each.get(f"{TABLE}name") or f"Sheet{number}": each for number, each in enumerate(tables, 1)}
         if not self._tables:
             raise other_format(package.name)
 
@@ -49,7 +47,7 @@ class OpenWorkbook:
         indexes, count = sorted(values), max(map(len, values.values()))
         self._package.replaced("content.xml", self._root)
         self._add_styles()
-        for rows, element in [*_spans(table.iter(f"{_TABLE}table-row"), _ROWS)]:
+        for rows, element in [*_spans(table.iter(f"{TABLE}table-row"), _ROWS)]:
             rest, start = element, rows.start
             for index in indexes[bisect_left(indexes, rows.start) : bisect_left(indexes, rows.stop)]:
                 row = _split(rest, _ROWS, index - start)
@@ -64,16 +62,16 @@ class OpenWorkbook:
             _overwrite(old, width, [appended(table, _COLUMN, {_STYLE_NAME: _ADDED_COLUMN}) for _ in range(count)])
         # Extend a filter range that ends just before the new columns, or sorting it would not move the results with
         # their rows.
-        for each in self._root.iterfind(f"{_OFFICE}body/*/{_TABLE}database-ranges/*"):
-            address = each.get(key := f"{_TABLE}target-range-address", "")
+        for each in self._root.iterfind(f"{OFFICE}body/*/{TABLE}database-ranges/*"):
+            address = each.get(key := f"{TABLE}target-range-address", "")
             found = _FILTER.fullmatch(address)
             is_here = address.lstrip("$").startswith((f"{name}.", "'{}'.".format(name.replace("'", "''"))))
             if found and is_here and (int(found[2]) - 1, column_index(found[3]) + 1) == (header, width):
                 each.set(key, f"{found[1]}{column_name(width + count - 1)}{found[4]}")
 
     def _add_styles(self) -> None:
-        if (styles := self._root.find(f"{_OFFICE}automatic-styles")) is None:
-            self._root.find(f"{_OFFICE}body").addprevious(styles := appended(self._root, "automatic-styles"))
+        if (styles := self._root.find(f"{OFFICE}automatic-styles")) is None:
+            self._root.find(f"{OFFICE}body").addprevious(styles := appended(self._root, "automatic-styles"))
         for name, family, properties in (
             (_ADDED_CELL, "table-cell", {f"{_FO}wrap-option": "wrap"}),
             (_ADDED_COLUMN, "table-column", {f"{_STYLE}column-width": f"{2 * ADDED_COLUMN_CHARACTERS}mm"}),
@@ -84,7 +82,7 @@ class OpenWorkbook:
 
 
 def _cells(row: Element) -> list[Element]:
-    return [*row.iterchildren(_CELL, f"{_TABLE}covered-table-cell")]
+    return [*row.iterchildren(_CELL, f"{TABLE}covered-table-cell")]
 
 
 def _spans(elements: Iterable[Element], repeated: str) -> Iterator[tuple[range, Element]]:
@@ -130,21 +128,19 @@ def _overwrite(old: Sequence[Element], start: int, new: Sequence[Element]) -> No
 def _new_cell(row: Element, value: CellValue, style: str) -> Element:
     cell = appended(row, _CELL, {_STYLE_NAME: style})
     if isinstance(value, bool):
-        cell.attrib.update({f"{_OFFICE}value-type": "boolean", f"{_OFFICE}boolean-value": str(value).lower()})
+        cell.attrib.update({f"{OFFICE}value-type": "boolean", f"{OFFICE}boolean-value": str(value).lower()})
         value = str(value).upper()
     elif not isinstance(value, str):
-        cell.attrib.update({f"{_OFFICE}value-type": "float", f"{_OFFICE}value": (value := repr(value))})
+        cell.attrib.update({f"{OFFICE}value-type": "float", f"{OFFICE}value": (value := repr(value))})
     elif value:
-        cell.set(f"{_OFFICE}value-type", "string")
+        cell.set(f"{OFFICE}value-type", "string")
     for line in value.split("\n") if value else ():
-        paragraph = appended(cell, f"{_TEXT}p")
+        paragraph = appended(cell, f"{TEXT}p")
         # Write tabs, leading spaces and runs of spaces as elements, because a program may otherwise collapse them.
         paragraph.text, *parts = re.split(r"(\t|^ +|  +)", line)
         for space, text in zip(parts[::2], parts[1::2], strict=True):
             mark = (
-                appended(paragraph, "tab")
-                if space == "\t"
-                else appended(paragraph, "s", {f"{_TEXT}c": str(len(space))})
+                appended(paragraph, "tab") if space == "\t" else appended(paragraph, "s", {f"{TEXT}c": str(len(space))})
             )
             mark.tail = text
     return cell
