@@ -9,6 +9,7 @@ import base64
 import csv
 import json
 import random
+import shutil
 import string
 import sys
 import time
@@ -377,8 +378,7 @@ def test_a_batch_asks_about_each_document_of_a_folder(mesh: LocalMesh, tmp_path:
 
 
 def test_a_real_model_decides_sensibly_and_computes_the_state_once(mesh: LocalMesh, tmp_path: Path) -> None:
-    file = tmp_path / "deciding.gguf"
-    file.symlink_to(small_model_store() / "smollm2-135m" / "model.gguf")
+    file = shutil.copyfile(small_model_store() / "smollm2-135m" / "model.gguf", tmp_path / "deciding.gguf")
     model = add(mesh, file)
     # A model this small leans to the first answer, so only the difference between two states is meaningful.
     questions = {"open": {"type": "noul", "instructions": "Is the door open?"}}
