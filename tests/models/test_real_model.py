@@ -66,7 +66,7 @@ pull("smollm2-135m", ModelStore(Path(sys.argv[1])), die_reading)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_killed_pull_continues_without_another_download(tmp_path: Path, store: ModelStore) -> None:
     killed = subprocess.run([sys.executable, "-c", KILLED, tmp_path], check=False, timeout=250)
     assert abs(killed.returncode) == 9

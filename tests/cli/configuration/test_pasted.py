@@ -153,7 +153,7 @@ def test_pull_points_to_a_directory_of_that_name(home: Path, monkeypatch: pytest
     assert "pull ./folder/sub/model" in run("pull", "folder/sub/model").stderr
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_real_agent_takes_its_key_from_a_file_with_crlf(home: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("MESHINFER_API_KEY", '"secret"\r')
     running = start(home, "--loopback", "--no-discovery", ends_with_us=True)

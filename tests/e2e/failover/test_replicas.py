@@ -15,6 +15,7 @@ from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, get, local_mesh, w
 pytestmark = pytest.mark.ci
 
 
+@pytest.mark.slow
 def test_busy_node_gets_the_same_blocks_over_a_direct_channel(tmp_path: Path, model_store: Path) -> None:
     info = ModelStore(model_store).info(ModelId(MODEL))
     assert info is not None

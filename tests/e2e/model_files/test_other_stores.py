@@ -16,7 +16,6 @@ from typer.testing import CliRunner
 from meshinfer.cli.agents.pins import models_to_pin
 from meshinfer.cli.app import app
 from meshinfer.system.files import cache_directory
-from tests import slow_except
 from tests.e2e.mesh import LocalMesh, get, local_mesh
 from tests.e2e.test_features import language_model
 from tests.models.hub_kit import forget_hub_settings, use_home
@@ -95,7 +94,8 @@ def is_imported(mesh: LocalMesh, model: str) -> bool:
     return all(each["name"] != model for each in get(mesh.url("alpha"), "/models/found")["found"])
 
 
-@pytest.mark.parametrize("store", slow_except(STORES, ["Ollama", "hub cache MLX"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("store", STORES)
 def test_commands_that_only_read_import_nothing(
     mesh: LocalMesh, store: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

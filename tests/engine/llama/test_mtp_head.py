@@ -111,7 +111,7 @@ def record_drafts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], np.n
     return seen
 
 
-@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35moe", "qwen4exp separate", "glm4moe", "tied"]))
+@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35moe", "qwen4exp separate"]))
 def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     recipe, options = CASES[case]
     file = write_gguf_model(recipe, tmp_path, **options) / "model.gguf"

@@ -236,7 +236,7 @@ def test_mixed_engines_and_devices_keep_the_promises(name: str) -> None:
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
-@pytest.mark.parametrize(("deed", "seed"), [("kill", 11), ("stop", 0)])
+@pytest.mark.parametrize(("deed", "seed"), [("kill", 11), pytest.param("stop", 0, marks=pytest.mark.slow)])
 def test_planner_lost_during_a_repair_does_not_prolong_the_pause(deed: str, seed: int) -> None:
     """Its leases end with it."""
     name = f"kill middle, and {deed} planner between lease and commit"
@@ -253,7 +253,7 @@ def test_origin_asks_for_a_repair_when_its_view_shows_the_instance_as_broken() -
     assert play(scenario, 0).answers[0].pause_seconds <= REPAIR_SECONDS / 2
 
 
-@pytest.mark.parametrize("scenario", slow_except(UNKNOWN, UNKNOWN[::6]), ids=[scenario.name for scenario in UNKNOWN])
+@pytest.mark.parametrize("scenario", slow_except(UNKNOWN, UNKNOWN[:1]), ids=[scenario.name for scenario in UNKNOWN])
 def test_stall_before_step_times_are_known_costs_seconds(scenario: Scenario) -> None:
     for seed in range(2):
         outcome = play(scenario, seed)
@@ -400,7 +400,7 @@ def test_caches_of_running_and_interrupted_answers_are_measured() -> None:
 
 @pytest.mark.parametrize(
     "scenario",
-    slow_except(change_scenarios(), [change_scenarios()[at] for at in (3, 8)]),
+    slow_except(change_scenarios(), change_scenarios()[8:9]),
     ids=lambda each: each.name,
 )
 def test_answers_survive_changing_paths_and_filling_disks(scenario: Scenario) -> None:

@@ -65,7 +65,8 @@ async def test_a_gap_of_20_seconds_loads_nothing(autojump_clock: MockClock) -> N
 
 
 @pytest.mark.parametrize(
-    ("how", "switch_seconds"), [("lid", 35), ("crash", 10), pytest.param("pause", 75, marks=pytest.mark.slow)]
+    ("how", "switch_seconds"),
+    [("lid", 35), pytest.param("crash", 10, marks=pytest.mark.slow), pytest.param("pause", 75, marks=pytest.mark.slow)],
 )
 async def test_a_response_goes_on_from_the_disk_and_returns(
     autojump_clock: MockClock, how: str, switch_seconds: float
@@ -167,7 +168,8 @@ async def test_a_conversation_that_outgrows_a_repair_in_memory_goes_to_the_disk(
         await cluster.until(lambda: len(placement(cluster).seats) == 2, RETURN_SECONDS)
 
 
-@pytest.mark.parametrize(("away", "back"), [(50, 40), pytest.param(150, 45, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("away", "back"), [(50, 40), (150, 45)])
 async def test_a_flapping_node_causes_few_loads(autojump_clock: MockClock, away: float, back: float) -> None:
     async with room(model=MIXTURE) as cluster, trio.open_nursery() as nursery:
         loads = counted_loads(cluster)
@@ -223,10 +225,20 @@ def with_disk(rate: float) -> Callable[[NodeCard], NodeCard]:
     ("options", "why"),
     [
         ({"model": model_card((8 * MIB,) * 8)}, "it is a dense model"),
-        ({"settings": {"failover_to_disk": False}}, "the setting failover_to_disk is off"),
+        pytest.param(
+            {"settings": {"failover_to_disk": False}}, "the setting failover_to_disk is off", marks=pytest.mark.slow
+        ),
         ({"equip": with_disk(1e6)}, "it would decode only 0."),
-        ({"equip": lambda card: replace(card, fails_over_to_disk=None)}, "node0 runs an earlier release"),
-        ({"model": replace(MIXTURE, has_resident_experts=True)}, "MLX cannot read its experts"),
+        pytest.param(
+            {"equip": lambda card: replace(card, fails_over_to_disk=None)},
+            "node0 runs an earlier release",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            {"model": replace(MIXTURE, has_resident_experts=True)},
+            "MLX cannot read its experts",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 async def test_a_model_that_cannot_go_on_waits_as_was_announced(

@@ -75,7 +75,7 @@ async def ask(cluster: Cluster) -> None:
     assert await cluster.ask(cluster.nodes[0], request) == exact_answer((5,), 7, 3)
 
 
-@pytest.mark.parametrize(("nodes", "is_split"), [(1, False), (2, True), (4, False)])
+@pytest.mark.parametrize(("nodes", "is_split"), [(1, False), (2, True), pytest.param(4, False, marks=pytest.mark.slow)])
 def test_a_refused_file_is_loaded_once_until_it_changes(nodes: int, is_split: bool, weights: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         loads = fail_loads(cluster, REFUSED)

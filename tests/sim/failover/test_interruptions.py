@@ -16,6 +16,7 @@ from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.requests import Generated, Waiting
+from tests import slow_except
 from tests.sim.failover.test_disk_failover import MIXTURE, ask, is_on_disk, with_disk
 from tests.sim.failover.test_sleep import sleep
 from tests.sim.failover.test_waiting import disconnect, responding, room
@@ -127,7 +128,7 @@ async def test_the_usable_context_from_disk_is_served(autojump_clock: MockClock,
         assert reports(cluster)[0].context_tokens == tokens
 
 
-@pytest.mark.parametrize("model", [LONG_MIXTURE, LONG_DENSE], ids=["experts", "dense"])
+@pytest.mark.parametrize("model", slow_except([LONG_MIXTURE, LONG_DENSE], [LONG_MIXTURE]), ids=["experts", "dense"])
 async def test_a_long_prompt_waits_while_it_is_listed_and_says_why(autojump_clock: MockClock, model: object) -> None:
     async with room(model=model, speed=FAST, memory_bytes=62 * MIB) as cluster:
         split, told = await usable_context(cluster), list[Interruption | None]()

@@ -302,7 +302,7 @@ async def test_answer_continues_when_all_nodes_of_an_instance_leave_in_turn(auto
         assert await cluster.ask(origin, cluster.request((1,), 3)) == exact_answer((1,), 7, 3)
 
 
-@pytest.mark.parametrize(("apart_seconds", "hand_overs"), [(0.0, 1), (0.4, 2)])
+@pytest.mark.parametrize(("apart_seconds", "hand_overs"), [pytest.param(0.0, 1, marks=pytest.mark.slow), (0.4, 2)])
 async def test_nodes_that_leave_together_do_not_undo_each_others_hand_over(
     apart_seconds: float, hand_overs: int, autojump_clock: Clock
 ) -> None:

@@ -53,14 +53,12 @@ async def answers_during_sleep(awake_seconds: float, interval_seconds: float, **
     return answers, len(loads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
         {"model": MIXTURE, "speed": replace(SPEED, step_seconds=0.2)},
-        pytest.param(
-            {"count": 3, "speed": replace(SPEED, step_seconds=0.2, load_seconds=40.0), "settings": {"standby": False}},
-            marks=pytest.mark.slow,
-        ),
+        {"count": 3, "speed": replace(SPEED, step_seconds=0.2, load_seconds=40.0), "settings": {"standby": False}},
     ],
     ids=["from disk", "a slow repair in memory"],
 )
@@ -103,7 +101,7 @@ async def test_a_longer_conversation_during_a_wake_stays_on_the_disk(autojump_cl
     "options",
     [
         {"model": MIXTURE},
-        {"count": 3, "others": [OTHER]},
+        pytest.param({"count": 3, "others": [OTHER]}, marks=pytest.mark.slow),
         {"model": model_card((2 * GIB,) * 8), "memory_bytes": 20 * GIB, "overhead_bytes": 3 * GIB},
     ],
     ids=["from disk", "an eviction", "other layers"],

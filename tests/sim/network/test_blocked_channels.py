@@ -14,6 +14,7 @@ from meshinfer.serving.seats.blocked_paths import BLOCKED_SECONDS
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import DIAL_SECONDS
 from meshinfer.testing.exact_answers import exact_answer
+from tests import slow_except
 from tests.sim.whole_agents import three_of
 
 pytestmark = pytest.mark.ci
@@ -43,7 +44,7 @@ async def ask(cluster: Cluster, origin: SimNode, on_token: Callable[[int], None]
     return longest
 
 
-@pytest.mark.parametrize("seat", [0, 1, 2])
+@pytest.mark.parametrize("seat", slow_except([0, 1, 2], [1]))
 async def test_node_with_blocked_channels_is_replaced_during_an_answer(
     seat: int, autojump_clock: trio.testing.MockClock
 ) -> None:

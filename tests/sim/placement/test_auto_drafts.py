@@ -25,6 +25,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated
+from tests import slow_except
 from tests.sim.whole_agents import simulate
 
 pytestmark = pytest.mark.ci
@@ -189,7 +190,7 @@ def test_a_load_does_not_wait_for_a_long_copy() -> None:
 
 
 @pytest.mark.parametrize("mib", [5500, 5100], ids=["roomy", "tight"])
-@pytest.mark.parametrize("restarted", [(0,), (1,), (0, 1)])
+@pytest.mark.parametrize("restarted", slow_except([(0,), (1,), (0, 1)], [(0,), (1,)]))
 def test_switching_speculation_on_brings_the_draft_model_back(mib: int, restarted: tuple[int, ...]) -> None:
     is_on = False
 

@@ -60,7 +60,7 @@ def report(cluster: Cluster) -> str:
     return " ".join(each.text for each in cluster.nodes[0].serving.chosen_returns.reports())
 
 
-@pytest.mark.parametrize(("how", "at"), [("lost", 0), ("killed", 1), ("paused", 1)])
+@pytest.mark.parametrize(("how", "at"), [("lost", 0), pytest.param("killed", 1, marks=pytest.mark.slow), ("paused", 1)])
 async def test_chosen_layers_come_back_during_a_response(autojump_clock: MockClock, how: str, at: int) -> None:
     async with roomy(speed=replace(SPEED, step_seconds=0.1)) as cluster:
         chosen, other = await choose(cluster, at), cluster.nodes[1]

@@ -69,7 +69,8 @@ def test_128_000_tokens_move_few_layers(name: str) -> None:
     assert len({each.node_ids for each in mesh.placements}) == 1
 
 
-@pytest.mark.parametrize("name", slow_except(HOUSEHOLDS, ["Qwen3.6-27B"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", HOUSEHOLDS)
 def test_replicas_leave_a_slow_link_to_the_prefill(name: str) -> None:
     seconds: list[float] = []
 

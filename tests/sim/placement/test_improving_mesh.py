@@ -12,7 +12,6 @@ from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.testing.witness import run_repeatably
 from meshinfer_testing.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMesh
-from tests import slow_except
 
 pytestmark = pytest.mark.ci
 
@@ -30,7 +29,8 @@ async def join(mesh: TimedMesh, speed: float, **facts: object) -> None:
     (await mesh.start("node1", mesh.nodes[0].home / "other")).serving.this_node.announce(**facts)
 
 
-@pytest.mark.parametrize("memory_bytes", slow_except([3 * GIB // 2, 12 * GIB], [3 * GIB // 2]), ids=["split", "whole"])
+@pytest.mark.slow
+@pytest.mark.parametrize("memory_bytes", [3 * GIB // 2, 12 * GIB], ids=["split", "whole"])
 def test_a_cable_brings_a_tensor_group_until_it_is_pulled(memory_bytes: int) -> None:
     async def scenario() -> None:
         mesh = TimedMesh([SimLaptop(0.3, memory_bytes)] * 2, model=MODEL)

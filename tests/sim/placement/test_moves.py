@@ -16,7 +16,6 @@ from meshinfer.serving.instances import is_ahead
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
 from meshinfer.topology.placement import Placement
-from tests import slow_except
 from tests.sim.failover.test_disk_failover import MIXTURE, RETURN_SECONDS, ask, is_on_disk, is_split, placement
 from tests.sim.placement.test_chosen_returns import choose
 
@@ -56,7 +55,8 @@ async def test_a_model_moves_from_the_disk_straight_to_the_chosen_split(autojump
         assert placement(cluster).seats == chosen.seats
 
 
-@pytest.mark.parametrize("pausing", slow_except([0, 1], [0]))
+@pytest.mark.slow
+@pytest.mark.parametrize("pausing", [0, 1])
 async def test_a_pause_ends_a_return_from_disk_and_the_chosen_split_follows(
     autojump_clock: MockClock, pausing: int
 ) -> None:

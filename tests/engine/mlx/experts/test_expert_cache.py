@@ -162,7 +162,7 @@ def test_the_fewest_slots_give_the_resident_logits(layout: str, tmp_path: Path) 
 
 
 @pytest.mark.skipif(not PLATFORM.keeps_weights, reason="needs the CPU kernels")
-@pytest.mark.parametrize("bits", [0, 16])
+@pytest.mark.parametrize("bits", slow_except([0, 16], [16]))
 @pytest.mark.ci
 def test_slots_in_the_files_order_give_the_logits_of_interleaved_k_quants(bits: int, tmp_path: Path) -> None:
     shape = replace(HYBRID_MOE, layers=4, hidden=256, inner=256, heads=2, experts=32, routes_evenly=True)
