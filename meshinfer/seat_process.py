@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import queue
 import socket
-import sys
 import threading
 import time
 import traceback
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -29,6 +29,7 @@ from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.system.processes import SOCKET_ARGUMENT, module_command
 from meshinfer.topology.placement import LLAMA_ENGINE, Seat
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -62,10 +63,10 @@ def be_seat(connection: socket.socket) -> NoReturn:
     A pre-started spare process first receives `PrepareEngine`, so that it imports its engine early. Only the engines
     that these messages request are imported.
     """
-    progress, mailbox, files_stored = RunnerCounters(), Mailbox(), threading.Event()
+    progress, mailbox = RunnerCounters(), Mailbox()
     agent = AgentConnection(connection, progress)
     first: queue.Queue[PrepareEngine | LoadSeat] = queue.Queue()
-    messages = _AgentMessages(mailbox, agent, first, files_stored)
+    messages = _AgentMessages(mailbox, agent, first)
     agent.start(messages.handle)
     try:
         while isinstance(load := first.get(), PrepareEngine):
@@ -80,8 +81,8 @@ def be_seat(connection: socket.socket) -> NoReturn:
         watch = NanWatch(bool(device.memory_bytes or seat.offload.gpus), progress)
         with engine.reporting_out_of_memory():
             if load.placement.embedder:
-                _embed(engine, load, mailbox, progress, agent, files_stored, watch)
-            _work(engine, load, mailbox, progress, agent, files_stored, messages, watch)
+                _embed(engine, load, mailbox, progress, agent, messages, watch)
+            _work(engine, load, mailbox, progress, agent, messages, watch)
     except MeshinferError as error:
         peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
         agent.send(
@@ -97,21 +98,19 @@ def be_seat(connection: socket.socket) -> NoReturn:
 class _AgentMessages:
     """Handles the agent's messages, on the thread that receives them."""
 
-    def __init__(
-        self,
-        mailbox: Mailbox,
-        agent: AgentConnection,
-        first: queue.Queue[PrepareEngine | LoadSeat],
-        files_stored: threading.Event,
-    ) -> None:
+    def __init__(self, mailbox: Mailbox, agent: AgentConnection, first: queue.Queue[PrepareEngine | LoadSeat]) -> None:
         self._mailbox = mailbox
         self._agent = agent
         self._first = first
-        self._files_stored = files_stored
+        self._files_stored = threading.Event()
         self._channels: Channels | None = None
         """The runner's channels. None until `LoadSeat` arrives with the address to listen on."""
         self.stage: PipelineStage | None = None
         """The seat's pipeline stage. None until its layers are loaded."""
+
+    def files_pending(self) -> bool:
+        """Whether the agent has yet to report that the seat's files are stored."""
+        return not self._files_stored.is_set()
 
     def handle(self, message: AgentMessage) -> None:
         if isinstance(message, StopRunner):
@@ -156,7 +155,6 @@ def _work(
     mailbox: Mailbox,
     progress: RunnerCounters,
     agent: AgentConnection,
-    files_stored: threading.Event,
     messages: _AgentMessages,
     watch: NanWatch,
 ) -> NoReturn:
@@ -164,19 +162,14 @@ def _work(
     began = time.monotonic()
     load.placement.validate()
     seat = _seat(load)
-    stage = engine.load(
-        load,
-        lambda done, total, following: agent.send(Loading(done, total, following)),
-        lambda: not files_stored.is_set(),
-    )
+    stage = engine.load(load, partial(_report_loading, agent), messages.files_pending)
     assert isinstance(stage, PipelineStage), "an engine's stage must derive from PipelineStage"
     messages.stage = stage
     memory = stage.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stage.block_format))
     size = str(stage.vocab_size)
-    # -P prevents imports from the current directory. The runner itself is started the same way.
-    command = (sys.executable, "-P", "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", size)
-    grammars = GrammarProcess((*command, load.model_path), mailbox.put)
+    arguments = "grammar", "--fd", SOCKET_ARGUMENT, "--vocabulary", size, load.model_path
+    grammars = GrammarProcess(module_command("meshinfer.runner", *arguments), mailbox.put)
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
@@ -202,21 +195,21 @@ def _embed(
     mailbox: Mailbox,
     progress: RunnerCounters,
     agent: AgentConnection,
-    files_stored: threading.Event,
+    messages: _AgentMessages,
     watch: NanWatch,
 ) -> NoReturn:
     """Load an embedding model or a reranker, then serve its requests."""
     began = time.monotonic()
-    embedder = engine.load_embedder(
-        load,
-        lambda done, total, following: agent.send(Loading(done, total, following)),
-        lambda: not files_stored.is_set(),
-    )
+    embedder = engine.load_embedder(load, partial(_report_loading, agent), messages.files_pending)
     memory = embedder.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
     loop = EmbedderLoop(embedder, mailbox, progress, agent.send, engine.reporting_out_of_memory, watch)
     while True:
         load = _rebound(load, loop.run(load))
+
+
+def _report_loading(agent: AgentConnection, done: int, total: int, following: int) -> None:
+    agent.send(Loading(done, total, following))
 
 
 def _rebound(before: LoadSeat, rebind: Rebind) -> LoadSeat:
