@@ -263,8 +263,9 @@ def test_a_small_stored_model_drafts_without_a_flag_until_it_is_removed(mesh: Lo
     drafted, (runner,) = chat(mesh, model, question(30), **sampled), mesh.runners("beta")
     assert drafted["draft_tokens"]["proposed"] > 0
     assert HTTP.delete(f"{mesh.url('alpha')}/models/{small}", timeout=PLACE_SECONDS).status_code == 200
+    # If alpha has not yet heard of beta's new copy, beta learns of the deletion by gossip, after the reply.
+    wait_until(lambda: "draft" not in instances(mesh.url("beta"))[0]["placement"], SETTLE_SECONDS, "the drafting ends")
     assert chat(mesh, model, question(30), **sampled)["choices"] == drafted["choices"]
-    assert "draft" not in instances(mesh.url("beta"))[0]["placement"]
     assert [each["pid"] for each in mesh.runners("beta")] == [runner["pid"]]
 
 
