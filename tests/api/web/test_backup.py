@@ -139,6 +139,7 @@ def test_a_wrong_file_is_explained_and_changes_nothing(page: Page):
 def test_a_phone_backs_up_all_but_its_private_chats(node: Node, page: Page):
     say(node, page, "open", "A")
     page.get_by_role("link", name="New chat").click()
+    expect(page.get_by_role("article")).to_have_count(0)
     page.get_by_label("Options").click()
     page.get_by_label("Private").check()
     page.keyboard.press("Escape")

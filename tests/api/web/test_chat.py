@@ -223,6 +223,7 @@ def test_conversations_are_listed_and_can_be_deleted(
     with open_page(node) as page:
         for text in ("first question", "second question"):
             page.get_by_role("link", name="New chat").click()
+            expect(page.get_by_role("article")).to_have_count(0)
             _ask(page, text)
             expect(page.get_by_text("fine")).to_be_visible()
         if screen == "narrow":

@@ -154,6 +154,7 @@ def test_an_answer_stays_in_its_chat_and_keeps_its_new_name(node: Node, page: Pa
     button(page, "Rename slow").click()
     page.keyboard.type("Mine <b>\n")
     page.get_by_role("link", name="New chat").click()
+    expect(page.get_by_role("article")).to_have_count(0)
     say(node, page, "other", "B")
     end()
     wait_idle(node)
