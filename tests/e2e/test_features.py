@@ -479,7 +479,12 @@ def test_another_programs_model_is_followed_and_deleted_through_any_node(mesh: L
     assert post(mesh, "/v1/messages/count_tokens", **asked)["input_tokens"] == 3
     deleted = HTTP.delete(mesh.url("beta") + "/models/their/followed", timeout=PLACE_SECONDS).json()
     assert "cache rm model/their/followed" in deleted["remains"][0]["what"]
-    assert not [path for name in LAYERS for path in (mesh.directory / name).rglob("their--followed*/*")]
+
+    def is_deleted() -> bool:
+        """A node that is fetching spare layers at that moment deletes them a few seconds after the reply."""
+        return not any(next((mesh.directory / name).rglob("their--followed*/*"), None) for name in LAYERS)
+
+    wait_until(is_deleted, SETTLE_SECONDS, "no node has a copy")
     assert (source / "model.safetensors").exists()
 
 
