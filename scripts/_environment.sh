@@ -173,12 +173,15 @@ _check_mac() {
 
 # The tests of the page need a Chromium. Without one they are skipped.
 provide_browser() {
-    for program in chromium chromium-browser google-chrome google-chrome-stable; do
+    for program in chromium-headless-shell chromium chromium-browser google-chrome google-chrome-stable; do
         if command -v "$program" >/dev/null 2>&1; then return; fi
     done
     if [ "$system" = Linux ]; then
         log=$(mktemp) || return 1
-        _install_system "Chromium (for the tests of the page)" "chromium fonts-dejavu-core" chromium chromium ||
+        browser=chromium
+        # Ubuntu has no package of the headless shell, which is smaller and faster than the whole browser.
+        if grep -qsx ID=debian /etc/os-release; then browser=chromium-headless-shell; fi
+        _install_system "Chromium (for the tests of the page)" "$browser fonts-dejavu-core" chromium chromium ||
             say "Going on without it."
         rm -f "$log"
     fi

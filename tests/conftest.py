@@ -42,6 +42,8 @@ IS_WINDOWS = sys.platform == "win32"
 IS_WINE = sys.platform == "win32" and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
 REAL_AGENTS_SHARE = 0.75
 """Files with real agents start within this share of a run. With more, a long one may run alone at the end."""
+BROWSER_START = 0.6
+"""The tests of the page start after this share of a run, when the long files have begun."""
 LONG_FILES = (
     "e2e/test_features.py",
     "sim/failover/test_chaos.py",
@@ -91,6 +93,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for directory, paths in directories.items()
         for index, path in enumerate(paths)
     }
+    # A process restarts Chromium whenever it returns to the page's tests, so these files run one after the other.
+    starts |= dict.fromkeys(directories.get(Path(__file__).parent / "api" / "web", ()), BROWSER_START)
     starts |= {Path(__file__).parent / name: index / len(LONG_FILES) / 2 for index, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: (starts[item.path], item.path))
 

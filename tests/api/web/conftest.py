@@ -1,6 +1,6 @@
 """The page in headless Chromium, against the HTTP API of a node with a fake agent behind it.
 
-Chromium is the one on the PATH. The tests are skipped only where there is none.
+Chromium is the one on the PATH, preferably its headless shell. The tests are skipped only where there is none.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PROGRAMS = (
+    "chromium-headless-shell",  # Playwright's own default; it needs a quarter less CPU time than the whole browser
     *("chromium", "chromium-browser", "google-chrome", "google-chrome-stable"),
     "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
 )
