@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 import subprocess
 import tempfile
@@ -9,11 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
 
+import platformdirs
 import pytest
 from playwright.sync_api import sync_playwright
 
+from meshinfer.system.files import write_atomically
 from tests.api.web.conftest import chromium_path
 
+_OFFICE_FILES = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "office-files"
 _NAMESPACES = {
     **{
         name: f"urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"
@@ -38,15 +42,24 @@ def flat_odf(kind: str, body: str, styles: str = "") -> tuple[str, str]:
     return f'<?xml version="1.0" encoding="UTF-8"?>{head}{content}</office:document>', _FLAT_EXTENSIONS[kind]
 
 
-@cache
 def office_file(source: str, source_extension: str, target: str) -> bytes:
-    """The file that LibreOffice saves of an HTML, CSV or flat OpenDocument source. It takes about two seconds.
+    """The file that LibreOffice saves of an HTML, CSV or flat OpenDocument source. It takes about a second.
 
     `target` is an extension such as `docx`, and may be followed by a filter and its options.
+    Several test processes need the same files, so each is kept until LibreOffice or this module changes.
     """
     program = shutil.which("soffice")
     if program is None:
         pytest.skip("no LibreOffice on the PATH")
+    key = source, source_extension, target, Path(program).stat().st_ctime_ns, Path(__file__).read_bytes()
+    kept = _OFFICE_FILES / hashlib.sha256(repr(key).encode()).hexdigest()
+    if not kept.exists():
+        _OFFICE_FILES.mkdir(parents=True, exist_ok=True)
+        write_atomically(kept, _convert(program, source, source_extension, target))
+    return kept.read_bytes()
+
+
+def _convert(program: str, source: str, source_extension: str, target: str) -> bytes:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         given = folder / f"source.{source_extension}"
