@@ -17,7 +17,6 @@ from meshinfer.base.units import MIB
 from meshinfer.config import RUNNER_OVERHEAD_BYTES
 from meshinfer.models.store import ModelStore
 from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
-from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, get, instances, local_mesh, wait_until
 
@@ -52,8 +51,12 @@ def respond(
     return "".join(pieces), warnings
 
 
-@pytest.mark.parametrize("engine", slow_except(ENGINES, ENGINES[:1]))
-def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, engine: str) -> None:
+@pytest.mark.parametrize(
+    ("engine", "returns"),
+    [(ENGINES[0], False), *(pytest.param(each, True, marks=pytest.mark.slow) for each in ENGINES)],
+)
+def test_a_response_goes_on_from_the_disk(tmp_path: Path, engine: str, returns: bool) -> None:
+    """With `returns`, the laptop comes back. The model then leaves the disk after a minute."""
     pulled = meshinfer("pull", str(write_gguf(tmp_path / f"{MODEL}.gguf", SHAPE)), home=tmp_path / "anna")
     assert pulled.returncode == 0, pulled.stderr
     (tmp_path / "ben" / "models").mkdir(parents=True)
@@ -97,6 +100,8 @@ def test_a_response_goes_on_from_the_disk_and_the_model_returns(tmp_path: Path, 
         assert "or bring ben back" in refusal["message"]
         (runner,) = mesh.runners("anna")
         assert runner["recomputed_tokens"] <= 512
+        if not returns:
+            return
 
         mesh.start("ben")
 

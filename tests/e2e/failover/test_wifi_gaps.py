@@ -73,7 +73,8 @@ def _await_absence(room: Room, seconds: float) -> None:
     wait_for(f"n1 is missing for {seconds} s", seconds + 30, has_passed)
 
 
-def test_a_response_outlasts_a_minute_without_wifi(room: Room) -> None:
+@pytest.mark.parametrize("seconds", slow_except([STALL_SECONDS + 5, 60], [STALL_SECONDS + 5]))
+def test_a_response_outlasts_a_gap_in_the_wifi(room: Room, seconds: float) -> None:
     url = room.agents["n0"].url
     with _within_a_story(room) as comments:
         room.machines.switch_off("n1")
@@ -82,7 +83,7 @@ def test_a_response_outlasts_a_minute_without_wifi(room: Room) -> None:
         with ThreadPoolExecutor(6) as threads:
             refused = list(threads.map(lambda _: HTTP.post(f"{url}/v1/chat/completions", json=STORY), range(6)))
         status = subprocess.check_output([sys.executable, "-m", "meshinfer", "status", "--api", url], text=True)
-        _await_absence(room, 60)
+        _await_absence(room, seconds)
         room.machines.switch_on("n1")
     assert comments.count("waiting for n1") > 3
     assert f"{MODEL} is waiting for n1" in status
