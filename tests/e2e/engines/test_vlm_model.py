@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from meshinfer_testing.text import write_tiny_text
-from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import MODEL, ask, client, local_mesh
 from tests.engine.mlx.vlm_models import write_model
@@ -19,10 +18,10 @@ pytest.importorskip("mlx_vlm")
 QUESTION = "Which river flows through the capital of France, and how long is it?"
 FIRST_LAYERS = {"qwen4_moe": 1, "qwen4_exp": 1, "deepseek_v41": 4, "mistral5": 2}
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("name", slow_except(FIRST_LAYERS, ["qwen4_moe"]))
+@pytest.mark.parametrize("name", FIRST_LAYERS)
 def test_a_split_model_answers_as_one_node_does(tmp_path: Path, name: str) -> None:
     """The second node gets a layer with n-gram tables. DeepSeek's hashes are derived from the tokenizer there."""
     source = write_tiny_text(tmp_path / "source")
@@ -32,7 +31,6 @@ def test_a_split_model_answers_as_one_node_does(tmp_path: Path, name: str) -> No
 
 
 # Needs llama.cpp.
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen4_moe"])
 def test_a_converted_model_answers_as_one_node_does(tmp_path: Path, name: str) -> None:
     check_split(tmp_path, reference_model(name) / "llama" / "model.gguf", FIRST_LAYERS[name])

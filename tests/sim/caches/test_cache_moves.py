@@ -88,6 +88,7 @@ async def running(count: int, model: ModelCard, *, replicas: bool = False) -> As
     assert cluster.network.failures == []
 
 
+@pytest.mark.slow
 @BOTH
 async def test_a_leaving_node_hands_over_running_and_idle_conversations(model: ModelCard, autojump_clock) -> None:
     async with running(3, model) as mesh, trio.open_nursery() as nursery:

@@ -9,7 +9,7 @@ from meshinfer_testing import failing_stages
 from meshinfer_testing.failing_stages import STAGES, AnswerPace, Cell, deaths, play
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_resuming_beats_restarting_when_stages_fail() -> None:
     quiet = play(0.0, 64, 1, resume=True)
     resumed = play(0.01, 64, 1, resume=True)

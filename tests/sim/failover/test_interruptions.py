@@ -114,6 +114,7 @@ async def test_a_fast_repair_names_the_lost_node(autojump_clock: MockClock) -> N
     assert (last.nodes[0].name, last.next_step, sorted(last.taken_by)) == ("node1", "repair", ["node0", "node2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["lost", "killed", "left", "paused"])
 async def test_the_usable_context_from_disk_is_served(autojump_clock: MockClock, how: str) -> None:
     async with room(model=LONG_MIXTURE, speed=FAST, memory_bytes=62 * MIB) as cluster:

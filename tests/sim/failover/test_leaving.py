@@ -287,6 +287,7 @@ async def test_every_try_of_a_hand_over_names_the_same_first_epoch(
         assert {ask.begun_epoch for ask in asked} == {placed.epoch + 1}
 
 
+@pytest.mark.slow
 async def test_answer_continues_when_all_nodes_of_an_instance_leave_in_turn(autojump_clock: Clock) -> None:
     """Each leaves before its layers are loaded elsewhere. In the end, only the seats loaded ahead are left."""
     async with three_of(7, SLOW) as cluster:

@@ -157,7 +157,7 @@ async def test_loss_of_the_only_common_neighbour_separates_two_nodes(autojump_cl
         await sim.wait(lambda: sim.all_see(everyone), 2 * PERIOD_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @simulation(4)
 @given(seed=st.integers(0, 2**32), cut_seconds=st.floats(5, 60))
 def test_two_halves_merge_within_two_gossip_periods(seed: int, cut_seconds: float) -> None:

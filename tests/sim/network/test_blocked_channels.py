@@ -122,6 +122,7 @@ async def test_origin_that_cannot_dial_the_first_stage_gets_another_placement(
         assert before[0] not in {holders(origin)[0], holders(origin)[-1]}
 
 
+@pytest.mark.slow
 async def test_blocked_path_is_usable_again_after_a_while(autojump_clock: trio.testing.MockClock) -> None:
     async with three_of(6) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request((1,), 2))

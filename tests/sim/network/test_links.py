@@ -336,6 +336,7 @@ def test_no_bandwidth_probe_during_a_failover() -> None:
     measure(uniform(FAST), scenario)
 
 
+@pytest.mark.slow
 def test_real_frames_replace_bandwidth_probes() -> None:
     async def scenario(sim: SimulatedMesh, probes: SimProbes) -> None:
         await sim.gather(2)

@@ -95,6 +95,7 @@ async def test_other_choices_come_back_too(autojump_clock: MockClock, option: st
         assert is_split(cluster, chosen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chooses_again", [True, False])
 async def test_a_returning_node_does_not_undo_a_later_load(autojump_clock: MockClock, chooses_again: bool) -> None:
     async with roomy() as cluster:

@@ -49,6 +49,7 @@ def loads_ahead(cluster: Cluster) -> bool:
     return any(is_ahead(seat) for card in cluster.nodes[0].mesh.topology().nodes for seat in card.seats)
 
 
+@pytest.mark.slow
 async def test_a_model_moves_from_the_disk_straight_to_the_chosen_split(autojump_clock: MockClock) -> None:
     async with returning_from_disk() as (cluster, chosen):
         await cluster.until(lambda: not placement(cluster).stands_in_for, 2 * RETURN_SECONDS)

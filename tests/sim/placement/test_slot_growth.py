@@ -69,6 +69,7 @@ async def burst(cluster: Cluster, count: int, tokens: int = 100, prompt_tokens: 
             clients.start_soon(ask, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "memory_mib"), [(1, 600), (2, 270)])
 def test_a_burst_gets_its_slots_in_one_epoch_and_they_are_freed(nodes: int, memory_mib: int):
     async def scenario(cluster: Cluster) -> None:

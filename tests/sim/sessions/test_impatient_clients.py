@@ -12,6 +12,7 @@ from meshinfer.testing.witness import NODE_BYTES
 from tests.sim.whole_agents import simulate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", range(3))
 def test_the_model_is_placed_once_although_no_request_waits_for_that(origin: int) -> None:
     async def scenario(cluster: Cluster) -> None:

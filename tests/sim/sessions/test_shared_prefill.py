@@ -101,6 +101,7 @@ def test_a_mixture_of_experts_is_shared_in_large_steps(helper_gib: int) -> None:
     play(TimedMesh((SimLaptop(0.2, 48 * GIB), SimLaptop(0.18, helper_gib * GIB)), CABLE, EXPERTS), scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_chunks_shrink_to_the_reserved_scores_also_after_a_failover(is_shared: bool) -> None:
     async def scenario(mesh: TimedMesh) -> None:
