@@ -109,39 +109,39 @@ def completed_text(page: Page) -> str:
 def test_a_response_completes_in_the_page_of_a_killed_laptop(
     model_store: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
-    with agent_group(OpenLaptops, model_store, 0) as mesh:
+    # The phone comes first: its IPv6 address takes 2 s to become valid, and Chromium then aborts its queued requests.
+    with agent_group(OpenLaptops, model_store, 0) as mesh, phone(mesh.machines) as page:
         for name in NAMES:
             mesh.start(name)
         split_the_model(mesh)
         link = as_owner(mesh, "anna", "/keys", {"name": "phone"})["link"]
-        with phone(mesh.machines) as page:
-            page.goto(link)
-            page.get_by_text("3 nodes").wait_for()
-            assert not page.evaluate("isSecureContext")
-            page.get_by_label("Options").click()
-            page.get_by_label("Temperature").fill("0")
-            page.get_by_label("Max output tokens").fill(str(TOKENS))
-            page.keyboard.press("Escape")
-            ask(page, STORY)
-            undisturbed = completed_text(page)
-            assert {*page.locator(".route bdi").all_text_contents()} == {*NAMES}
+        page.goto(link)
+        page.get_by_text("3 nodes").wait_for()
+        assert not page.evaluate("isSecureContext")
+        page.get_by_label("Options").click()
+        page.get_by_label("Temperature").fill("0")
+        page.get_by_label("Max output tokens").fill(str(TOKENS))
+        page.keyboard.press("Escape")
+        ask(page, STORY)
+        undisturbed = completed_text(page)
+        assert {*page.locator(".route bdi").all_text_contents()} == {*NAMES}
 
-            page.get_by_role("link", name="New chat").click()
-            expect(page.get_by_role("article")).to_have_count(0)
-            ask(page, STORY)
-            page.get_by_text(undisturbed[:STORY_TIE_AT].strip()).wait_for()
-            page.evaluate(WATCH_PAUSES)
-            mesh.kill("anna")
-            assert_same_text(completed_text(page), undisturbed, tie_at=STORY_TIE_AT)
-            expect(page.get_by_text("anna was lost during this response.")).to_be_visible()
-            expect(page.get_by_text("anna was lost. This page now runs on")).to_be_visible()
-            page.screenshot(path=tmp_path / "phone.png")
-            with capsys.disabled():
-                print(f"\nThe response paused for {page.evaluate('longestPause') / 1000:.1f} s (goal: 15 s).")  # noqa: T201
+        page.get_by_role("link", name="New chat").click()
+        expect(page.get_by_role("article")).to_have_count(0)
+        ask(page, STORY)
+        page.get_by_text(undisturbed[:STORY_TIE_AT].strip()).wait_for()
+        page.evaluate(WATCH_PAUSES)
+        mesh.kill("anna")
+        assert_same_text(completed_text(page), undisturbed, tie_at=STORY_TIE_AT)
+        expect(page.get_by_text("anna was lost during this response.")).to_be_visible()
+        expect(page.get_by_text("anna was lost. This page now runs on")).to_be_visible()
+        page.screenshot(path=tmp_path / "phone.png")
+        with capsys.disabled():
+            print(f"\nThe response paused for {page.evaluate('longestPause') / 1000:.1f} s (goal: 15 s).")  # noqa: T201
 
-            page.get_by_label("Options").click()
-            page.get_by_label("Max output tokens").fill("4")
-            page.keyboard.press("Escape")
-            ask(page, "Give it a title.")
-            expect(page.locator("article.assistant")).to_have_count(2)
-            assert completed_text(page)
+        page.get_by_label("Options").click()
+        page.get_by_label("Max output tokens").fill("4")
+        page.keyboard.press("Escape")
+        ask(page, "Give it a title.")
+        expect(page.locator("article.assistant")).to_have_count(2)
+        assert completed_text(page)
