@@ -1,4 +1,4 @@
-"""What several benchmarks need: models and llama.cpp. Each is fetched or made once, in the user's cache directory."""
+"""What several benchmarks need: Chromium, models and llama.cpp. The last two are kept in the user's cache directory."""
 
 from __future__ import annotations
 
@@ -104,3 +104,11 @@ def llama_cpp(*programs: str) -> Path:
 def run(*command: str | Path) -> None:
     """Run a preparation step. Its output goes to stderr, since stdout is for tables."""
     subprocess.run(command, check=True, cwd=ROOT, stdout=sys.stderr)
+
+
+def chromium() -> str:
+    """The browser's program. Users run the whole browser, so the headless shell that the tests install comes last."""
+    for name in ("chromium", "chromium-browser", "google-chrome", "chromium-headless-shell"):
+        if program := shutil.which(name):
+            return program
+    raise SystemExit("This measurement needs Chromium on the PATH.")

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import random
-import shutil
 import time
 from unittest.mock import patch
 
@@ -20,6 +19,7 @@ from playwright.sync_api import sync_playwright
 from meshinfer.documents.process import DocumentProcess
 from meshinfer.system.confinement.process import UNCONFINED
 from meshinfer.wire.parser_process import Confinement, Parser
+from scripts.bench.assets import chromium
 from scripts.bench.tables import header, row, spread
 
 PAGES, ROUNDS = (100, 1000), 3
@@ -85,7 +85,7 @@ def main() -> None:
     compares = parser.parse_args().confinement
     files = {}
     with sync_playwright() as playwright:
-        tab = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+        tab = playwright.chromium.launch(executable_path=chromium()).new_page()
         for pages in PAIRS if compares else PAGES:
             tab.set_content("".join(map(page, range(pages))))
             files[pages] = tab.pdf()

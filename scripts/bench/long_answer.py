@@ -7,11 +7,10 @@ The page's own component draws the message, and the browser lays it out after ea
 
 from __future__ import annotations
 
-import shutil
 
 from playwright.sync_api import Page, sync_playwright
 
-from scripts.bench.assets import ROOT
+from scripts.bench.assets import ROOT, chromium
 from scripts.bench.tables import header, row, spread
 
 ORIGIN, LENGTHS, WORDS, ROUNDS = "http://localhost/", (10_000, 100_000), 40, 3
@@ -58,7 +57,7 @@ def main() -> None:
     styles = "".join(f'<link rel="stylesheet" href="{file.name}">' for file in web.glob("*.css"))
     header("ms for a word", *(f"{each:,} characters" for each in LENGTHS))
     with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+        page = playwright.chromium.launch(executable_path=chromium()).new_page()
         page.route("**/*", lambda route: route.fulfill(path=web / route.request.url.removeprefix(ORIGIN)))
         page.route(ORIGIN, lambda route: route.fulfill(body=f"<!doctype html>{styles}", content_type="text/html"))
         for kind in KINDS:

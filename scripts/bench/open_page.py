@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import shutil
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -29,6 +28,7 @@ from meshinfer.system.agent_process import AgentProcessError
 from meshinfer_testing.real_agents.agent_group import AgentGroup, AgentGroupError, agent_group
 from meshinfer_testing.real_agents.machines import OneMachine
 from meshinfer_testing.small_model import small_model_store
+from scripts.bench.assets import chromium
 
 QUESTION = "What is the capital of France?"
 ANSWER_TOKENS = "24"
@@ -206,9 +206,7 @@ def main() -> None:
     parser.add_argument("--every", type=float, default=5.0, help="minutes between two samples")
     parser.add_argument("--chat-seconds", type=float, default=30.0, help="from one question to the next")
     options = parser.parse_args()
-    program = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-    if program is None:
-        raise SystemExit("This measurement needs Chromium on the PATH.")
+    program = chromium()
     with agent_group(OneMachine, small_model_store(), 2) as mesh, sync_playwright() as playwright:
         mesh.place(mesh.node_ids())
         browser = playwright.chromium.launch(executable_path=program, args=["--disable-background-networking"])
