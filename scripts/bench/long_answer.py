@@ -7,7 +7,6 @@ The page's own component draws the message, and the browser lays it out after ea
 
 from __future__ import annotations
 
-
 from playwright.sync_api import Page, sync_playwright
 
 from scripts.bench.assets import ROOT, chromium
