@@ -68,6 +68,7 @@ PAGES = {
     "<tr><td>Travel<td>1<td><s>99.00</s> 79.00</table>",
     "chart": PARAGRAPHS[0] + "<svg width=500 height=200><rect x=20 y=20 width=90 height=160 /></svg>",
     "powers": "<p>It has 10<sup>6</sup> parts of H<sub>2</sub>O on the 1<sup>st</sup>.</p>",
+    "struck powers": "<p>It had <s>10<sup>6</sup></s> parts of <s>H<sub>2</sub>O</s> on the <s>1<sup>st</sup></s>.</p>",
 }
 
 
@@ -113,6 +114,10 @@ def test_vertical_text_is_read_downwards_from_the_right():
 
 def test_a_power_does_not_change_its_number():
     assert by_chromium("powers") == "It has 10^6 parts of H2O on the 1st."
+
+
+def test_a_struck_word_of_several_pieces_has_one_pair_of_marks():
+    assert by_chromium("struck powers") == "It had ~~10^6~~ parts of ~~H2O~~ on the ~~1st~~."
 
 
 def test_an_invoice_keeps_its_items_under_their_headers():

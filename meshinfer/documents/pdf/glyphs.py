@@ -100,20 +100,15 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Box]) -> dict[int, list[
         sizes[firsts],
     )
     found: dict[int, list[Word]] = {}
-    is_marked = False
     for first, last, direction, *place in zip(
         *(each.tolist() for each in (firsts, lasts, degrees[firsts], *columns)), strict=True
     ):
         letters = _readable(text[first : last + 1])
-        follows_marked, is_marked = is_marked, is_struck[first] and not is_alone[first]
-        letters = f"~~{letters}~~" if is_marked else letters
         letters += " " * (text[last + 1 : last + 2] in (" ", "\xa0"))
-        words, word = found.setdefault(int(direction), []), Word(*place, letters, first)  # pyright: ignore[reportCallIssue]
-        if is_marked and follows_marked and _continues(words[-1], word):  # one pair of marks encloses all pieces
-            words[-1] = words[-1]._replace(right=word.right, text=words[-1].text[:-2] + word.text[2:])
-        else:
-            words.append(word)
+        found.setdefault(int(direction), []).append(Word(*place, letters, first))  # pyright: ignore[reportCallIssue]
     found = {direction: _with_scripts_in_line(words) for direction, words in found.items()}
+    if (is_marked := is_struck & ~is_alone).any():
+        found[0] = _with_strikes(found[0], is_marked)
     if is_alone.any():
         is_space = is_blank & (right - left > 0.1 * sizes)
         for direction, words in found.items():
@@ -121,12 +116,6 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Box]) -> dict[int, list[
             spaces = [Word(left[at], right[at], baseline[at], sizes[at], " ", int(at)) for at in chosen]
             found[direction] = joined_glyphs(words, spaces)
     return dict(sorted(found.items(), key=lambda each: -sum(len(word.text) for word in each[1])))
-
-
-def _continues(before: Word, word: Word) -> bool:
-    """Whether both are pieces of one word. PDFium may put a line break between glyphs that are placed one by one."""
-    is_in_line = abs(word.baseline - before.baseline) < 0.15 * word.size
-    return is_in_line and abs(gap_ems(before, word)) < 0.1 and not before.text.endswith(" ")
 
 
 def _font_name(text_page: Any, index: int) -> str:
@@ -168,6 +157,28 @@ def _is_struck(
             if crossed.any() and left[crossed].min() - begin + end - right[crossed].max() < sizes[crossed].max():
                 found |= crossed
     return found
+
+
+def _with_strikes(words: list[Word], is_struck: NDArray[np.bool_]) -> list[Word]:
+    """Put struck-out words between `~~`. A word with several pieces gets one pair of marks.
+
+    Superscripts are such pieces. PDFium may also put a line break between glyphs that are placed one by one.
+    """
+    marked: list[Word] = []
+    for word in words:
+        closed = word.text.rstrip(" ") + "~~" + " " * word.text.endswith(" ")
+        if not is_struck[word.order]:
+            marked.append(word)
+        elif marked and is_struck[marked[-1].order] and _is_same_word(marked[-1], word):
+            marked[-1] = marked[-1]._replace(right=word.right, text=marked[-1].text.removesuffix("~~") + closed)
+        else:
+            marked.append(word._replace(text="~~" + closed))
+    return marked
+
+
+def _is_same_word(before: Word, word: Word) -> bool:
+    is_in_line = abs(word.baseline - before.baseline) < 0.15 * word.size
+    return is_in_line and abs(gap_ems(before, word)) < 0.1 and not before.text.endswith(" ")
 
 
 def _with_scripts_in_line(words: list[Word]) -> list[Word]:
