@@ -53,7 +53,7 @@ def test_an_answer_is_formatted_and_its_markup_stays_text(
         expect(answer.get_by_text("tokens/s")).to_be_visible()
         expect(page.get_by_role("article").first).to_have_text("<script>alert(1)</script> hi")
         expect(answer.get_by_text("Let me see.")).to_be_hidden()
-        answer.get_by_text("Thought for").click()
+        answer.get_by_text("Thought").click()  # it has no duration if the whole answer arrived at once
         expect(answer.get_by_text("Let me see.")).to_be_visible()
         expect(answer.locator("strong")).to_have_text("Bold")
         expect(answer.locator("pre")).to_have_text('print("<b>hello</b>")')
