@@ -198,8 +198,7 @@ def test_brief_wakes_keep_the_promises(name: str) -> None:
 DORMANT = {scenario.name.removeprefix("dormant: "): scenario for scenario in dormant_scenarios()}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", list(DORMANT))
+@pytest.mark.parametrize("name", slow_except(list(DORMANT), ["freeze runner first at token k"]))
 def test_faults_in_a_dormant_mesh_keep_the_promises(name: str) -> None:
     outcome = play(DORMANT[name], 0)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)

@@ -24,6 +24,7 @@ from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
+from tests import slow_except
 from tests.sim.failover.test_waiting import PROMPT, disconnect, gap, responding, room, runners
 
 MIXTURE = with_experts(model_card((8 * MIB,) * 8))
@@ -115,8 +116,7 @@ async def test_an_idle_model_keeps_its_layers_until_a_request_comes(autojump_clo
         assert not loads
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", ["loaded", "unloaded", "restarted", "next day"])
+@pytest.mark.parametrize("case", slow_except(["loaded", "unloaded", "restarted", "next day"], ["loaded", "restarted"]))
 async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockClock, case: str) -> None:
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE).running(2) as cluster:
         own, other = cluster.nodes

@@ -16,6 +16,7 @@ from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks, s
 from meshinfer.testing.network import SimNetwork
 from meshinfer_testing.chaos import HOUR_SECONDS, scenarios
 from meshinfer_testing.chaos_simulation import play
+from tests import slow_except
 
 SCENARIOS = {scenario.name: scenario for scenario in scenarios()}
 
@@ -30,16 +31,18 @@ def trace(name: str, clocks: dict[str, NodeClocks]) -> list[str]:
     return [*sorted(events), *(repr(answer) for answer in outcome.answers), repr(outcome.settled_seconds)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [
-        "kill middle, and planner during the repair",
-        "stop first for 10 s",
-        "split for 10 s",
-        "kill and restart middle",
-        "freeze runner of last",
-    ],
+    slow_except(
+        [
+            "kill middle, and planner during the repair",
+            "stop first for 10 s",
+            "split for 10 s",
+            "kill and restart middle",
+            "freeze runner of last",
+        ],
+        ["kill and restart middle"],
+    ),
 )
 def test_run_does_not_depend_on_the_nodes_clocks(name: str) -> None:
     odd = HOUR_SECONDS + 0.46875  # not a multiple of any interval that a node uses

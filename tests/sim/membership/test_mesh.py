@@ -241,7 +241,6 @@ async def test_changed_card_wakes_every_watch_once(autojump_clock, tmp_path: Pat
         assert card.memory_promised_bytes == 10
 
 
-@pytest.mark.slow
 async def test_idle_node_gossips_at_a_low_constant_rate(autojump_clock, tmp_path: Path) -> None:
     async with simulated_mesh(tmp_path) as sim:
         await sim.gather(8)

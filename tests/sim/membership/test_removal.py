@@ -199,7 +199,6 @@ async def test_the_same_removal_in_both_halves_needs_no_third_code(autojump_cloc
         assert left.roster.roster.code in codes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1], ids=["the remover", "another member"])
 @pytest.mark.parametrize("is_stored", [False, True], ids=["before its write", "after its write"])
 async def test_a_crash_during_the_change_locks_no_member_out(

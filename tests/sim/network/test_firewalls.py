@@ -9,13 +9,13 @@ from meshinfer.mesh.mesh import RETURN_SECONDS
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer_testing.chaos import Scenario, firewall_scenarios
 from meshinfer_testing.chaos_simulation import play
+from tests import slow_except
 from tests.sim.whole_agents import three_of
 
 SAMPLE = firewall_scenarios()[::9]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("scenario", SAMPLE, ids=[each.name for each in SAMPLE])
+@pytest.mark.parametrize("scenario", slow_except(SAMPLE, [SAMPLE[0], SAMPLE[-1]]), ids=[each.name for each in SAMPLE])
 def test_every_promise_holds_behind_firewalls(scenario: Scenario) -> None:
     outcome = play(scenario, SAMPLE.index(scenario))
     assert outcome.violations == (), outcome.replay

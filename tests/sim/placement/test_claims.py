@@ -119,7 +119,6 @@ def test_equal_priorities_take_turns() -> None:
     assert 4 <= len(household.turns) <= 6, "each client has sent about 15 requests"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("busy", "waited_turns"), [(ORDINARY, 6), (CHAT, 12)])
 def test_a_batch_does_not_starve(busy: int, waited_turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     turn_seconds = 96 / waited_turns  # ordinary responses must end within a quarter of a turn
