@@ -93,7 +93,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for directory, paths in directories.items()
         for index, path in enumerate(paths)
     }
-    # A process restarts Chromium whenever it returns to the page's tests, so these files run one after the other.
+    # Chromium's fixture ends when a process leaves the page's tests, so these files run one after the other.
     starts |= dict.fromkeys(directories.get(Path(__file__).parent / "api" / "web", ()), BROWSER_START)
     starts |= {Path(__file__).parent / name: index / len(LONG_FILES) / 2 for index, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: (starts[item.path], item.path))

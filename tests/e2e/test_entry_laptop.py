@@ -109,7 +109,7 @@ def completed_text(page: Page) -> str:
 def test_a_response_completes_in_the_page_of_a_killed_laptop(
     model_store: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
-    # The phone comes first: its IPv6 address takes 2 s to become valid, and Chromium then aborts its queued requests.
+    # Chromium aborts queued requests when the phone's IPv6 address becomes valid. That takes 2 s, while the laptops start.
     with agent_group(OpenLaptops, model_store, 0) as mesh, phone(mesh.machines) as page:
         for name in NAMES:
             mesh.start(name)

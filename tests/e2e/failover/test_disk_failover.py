@@ -54,6 +54,7 @@ def respond(
 @pytest.mark.parametrize(
     ("engine", "returns"),
     [(ENGINES[0], False), *(pytest.param(each, True, marks=pytest.mark.slow) for each in ENGINES)],
+    ids={False: "the laptop stays away", True: "the laptop returns"}.get,
 )
 def test_a_response_goes_on_from_the_disk(tmp_path: Path, engine: str, returns: bool) -> None:
     """With `returns`, the laptop comes back. The model then leaves the disk after a minute."""
