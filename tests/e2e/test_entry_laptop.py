@@ -109,7 +109,8 @@ def completed_text(page: Page) -> str:
 def test_a_response_completes_in_the_page_of_a_killed_laptop(
     model_store: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
-    # Chromium aborts queued requests when the phone's IPv6 address becomes valid. That takes 2 s, while the laptops start.
+    # Chromium aborts queued requests when an address changes. The phone starts before the laptops, so that its IPv6
+    # address, which takes 2 s, is valid before the page loads.
     with agent_group(OpenLaptops, model_store, 0) as mesh, phone(mesh.machines) as page:
         for name in NAMES:
             mesh.start(name)

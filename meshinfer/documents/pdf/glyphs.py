@@ -166,10 +166,11 @@ def _with_strikes(words: list[Word], is_struck: NDArray[np.bool_]) -> list[Word]
     """
     marked: list[Word] = []
     for word in words:
-        closed = word.text.rstrip(" ") + "~~" + " " * word.text.endswith(" ")
         if not is_struck[word.order]:
             marked.append(word)
-        elif marked and is_struck[marked[-1].order] and _is_same_word(marked[-1], word):
+            continue
+        closed = word.text.rstrip(" ") + "~~" + " " * word.text.endswith(" ")
+        if marked and is_struck[marked[-1].order] and _is_same_word(marked[-1], word):
             marked[-1] = marked[-1]._replace(right=word.right, text=marked[-1].text.removesuffix("~~") + closed)
         else:
             marked.append(word._replace(text="~~" + closed))

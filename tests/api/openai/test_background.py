@@ -47,7 +47,7 @@ class Room:
 @asynccontextmanager
 async def room(directory: Path, count: int = 2) -> AsyncGenerator[Room]:
     async with Cluster(random.Random(1)).running(count) as cluster, AsyncExitStack() as stack:
-        # A node's copies follow its view up to 50 ms later. Until then, a new request would have no second holder.
+        # A node's ledger learns of a peer up to 50 ms after its view. Until then, a new request gets no second holder.
         await cluster.until(
             lambda: all(len(each.serving.detached._ledger.peers) == count - 1 for each in cluster.nodes)
         )
