@@ -227,9 +227,8 @@ async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     start(keep_name_distinct, network.own_card, mesh, network.roster, name="distinct name")
     start(_give_way, network.pieces, network.right_of_way, agent.serving, name="give way")
     start(keep_renewed, agent.store, agent.parts, name="older models")
-    start(
-        keep_spare_copies, agent.serving.this_node, agent.files.copy_layers, agent.spares.missing, name="spare copies"
-    )
+    spare_copies = agent.files.copy_layers, agent.spares.missing, agent.deletions.is_being_deleted
+    start(keep_spare_copies, agent.serving.this_node, *spare_copies, name="spare copies")
     start(agent.spares.run, name="spare layers")
     start(_ask_to_leave_on_low_battery, settings.leave_at_battery_percent, agent.asked_to_leave, name="battery")
     if settings.stay_awake:

@@ -70,6 +70,14 @@ def lineage_in(nodes: Iterable[NodeCard], model_id: ModelId) -> str:
     return keeper.lineage if (keeper := _keeper(versions_in(nodes, model_id).values())) else ""
 
 
+def kept_models(node: NodeCard, deletions: Mapping[ModelId, int]) -> set[ModelId]:
+    """The models of which a node keeps files after it has applied `deletions`, as far as its card tells."""
+    pulled_at = {each.model_id: each.pulled_at_ms for each in node.versions}
+    whole = {each.model_id for each in node.models} - {each.model_id for each in node.versions if each.is_followed}
+    stored = {each.model_id for each in (*node.models, *node.parts, *node.rank_parts)}
+    return whole | {each for each in stored if pulled_at.get(each, 0) > deletions.get(each, -1)}
+
+
 def displaced_versions(
     nodes: Sequence[NodeCard], node_id: NodeId, deletions: Mapping[ModelId, int]
 ) -> list[ModelVersion]:

@@ -23,6 +23,7 @@ from typing import Literal
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_list, format_wait
+from meshinfer.models.versions import kept_models
 from meshinfer.planning.failover.disk_repair import silent_wait_seconds
 from meshinfer.planning.plan import Failover
 from meshinfer.serving.instances import Instance, can_stand_in
@@ -317,10 +318,7 @@ class Absences:
 
     def models_of(self, absence: Absence) -> set[ModelId]:
         """The models that an absent node stores, excluding those that it will delete when it returns."""
-        card = absence.card
-        pulled_at = {each.model_id: each.pulled_at_ms for each in card.versions}
-        whole = {each.model_id for each in card.models} - {each.model_id for each in card.versions if each.is_followed}
-        return whole | {each for each in absence.model_ids if pulled_at.get(each, 0) > self.deletions.get(each, -1)}
+        return kept_models(absence.card, self.deletions)
 
     def of(self, instance: Instance) -> list[Absence]:
         """The instance's nodes that are away."""

@@ -481,7 +481,7 @@ def test_another_programs_model_is_followed_and_deleted_through_any_node(mesh: L
     assert "cache rm model/their/followed" in deleted["remains"][0]["what"]
 
     def is_deleted() -> bool:
-        """A node that is fetching spare layers at that moment deletes them a few seconds after the reply."""
+        """A node that is busy with the model at that moment deletes its copy a few seconds after the reply."""
         return not any(next((mesh.directory / name).rglob("their--followed*/*"), None) for name in LAYERS)
 
     wait_until(is_deleted, SETTLE_SECONDS, "no node has a copy")

@@ -91,8 +91,11 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
     """
 
     def sessions() -> int:
-        reports = (report for found in _instances(backend, model_id) for report in found.reports)
-        return max((report.sessions for report in reports if report), default=0)
+        found = {each.instance_id: each for each in _instances(backend, model_id)}
+        announced = (each.sessions for each in found.values())
+        # The cards show a new session seconds late, so also ask this node's own runners.
+        own = (each.sessions for each in backend.runners() if each.instance_id in found)
+        return max((*announced, *own), default=0)
 
     await require_unneeded(backend, model_id)
     backend.drop_idle_prefills(model_id)

@@ -7,6 +7,8 @@ Each node applies a tombstone only once, and records that in its home directory.
 copies, fetched from a node that kept the model. Versions that were pulled after the tombstone stay. Copies that are in
 use are deleted when they are idle. A tombstone that arrives late may affect user-defined models that the deleting node
 did not know about. It is then deferred until those models are deleted.
+
+While a deleted model finishes its responses, no node copies spare layers of it, because nothing would delete them.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.models import deletion
 from meshinfer.models.store import ModelStore
-from meshinfer.models.versions import versions_in
+from meshinfer.models.versions import kept_models, versions_in
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Transfers
 from meshinfer.serving.service import Serving
@@ -47,6 +49,10 @@ Raising it keeps the user waiting for a laptop that fell asleep.
 IDLE_SECONDS = 4.5
 """How long a delete request waits for a busy model to become idle. Nodes report their sessions up to 4 s late."""
 RETRY_SECONDS = 5.0
+_QUIET_SECONDS = 2.0
+"""How long a model counts as busy after its last step. A running response has no session while its KV cache grows."""
+_CANCEL_SECONDS = 1.0
+"""How long a delete request waits for a copy of spare layers, which stops when it sees the tombstone."""
 _ANNOUNCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 
@@ -61,8 +67,10 @@ class ModelDeletions:
         self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
         self._store, self._transfers, self._announce = store, transfers, announce
         self._drop_draft, self._idle_prefills = serving.planner.drop_draft_and_slots, serving.sessions.idle_prefills
-        self._home = self._node.settings.home
+        self._home, self._seats = self._node.settings.home, serving.seats
         self._applied: dict[ModelId, int] = read_state(self._home / FILE_NAME, dict[ModelId, int]) or {}
+        self._still_loaded: set[ModelId] = set()
+        """The models that have stayed loaded somewhere since this node first tried to apply their tombstones."""
         self._applying, self._writing = Locks[ModelId](), trio.Lock()
         self._node.transport.serve(DELETE_COPIES, self._on_request)
 
@@ -72,8 +80,8 @@ class ModelDeletions:
         tried_at: dict[tuple[ModelId, int], float] = {}
         while True:
             self._planner.node_waits.absences().deletions = tombstones = self._registry.deletions
-            pending = [each for each in tombstones.items() if not self._is_applied(*each)]
-            pending = [each for each in pending if not deletion.has_own_models(each[0], self._registry.records)]
+            self._still_loaded = set(filter(self._node.instances_of, self._still_loaded))
+            pending = [each for each in tombstones.items() if self._is_pending(*each)]
             tried_at = {each: tried_at.get(each, -math.inf) for each in pending}
             for each in pending:
                 if trio.current_time() >= tried_at[each] + RETRY_SECONDS:
@@ -81,6 +89,16 @@ class ModelDeletions:
                     await self._apply(*each)
             with trio.move_on_after(RETRY_SECONDS if pending else math.inf):
                 await watch.changed()
+
+    def is_being_deleted(self, model_id: ModelId) -> bool:
+        """Whether this node has yet to apply a model's tombstone, or the model still runs and no node will keep it."""
+        if self._is_pending(model_id, self._registry.deletions.get(model_id, -1)):
+            return True
+        if model_id not in self._still_loaded:
+            return False
+        absent = (each.card for each in self._planner.node_waits.absences().absent.values())
+        cards = *self._node.mesh.topology().nodes, *absent
+        return not any(model_id in kept_models(card, self._registry.deletions) for card in cards)
 
     async def delete(self, model_id: ModelId) -> DeletionReports:
         """Delete a model, and its base model if nothing else needs that. No local runner may be using the model.
@@ -105,9 +123,7 @@ class ModelDeletions:
         """
         if self._idle_prefills.drop(model_id):
             with trio.move_on_after(_ANNOUNCE_SECONDS):
-                watch = self._node.mesh.changes()
-                while self._is_busy(model_id):
-                    await watch.changed()
+                await wait_until(lambda: not self._is_busy(model_id), _POLL_SECONDS)
         if self._is_busy(model_id):
             return False
         for instance in self._instances(model_id):
@@ -149,7 +165,8 @@ class ModelDeletions:
         if here.deletes or others:
             await self._announce()
             await self._registry.note_deletion(model_id, at_ms)
-            await self._apply(model_id, at_ms)
+            if obstacle := await self._apply(model_id, at_ms, IDLE_SECONDS):
+                reports = [(own.name, replace(here, remains=(*here.remains, _deleted_later(obstacle))))]
             reports += await self._ask_all(others, away, DeleteCopies(model_id, at_ms))
         if not any(report.deletes for _, report in reports):
             raise deletion.nothing_to_delete(model_id, reports)
@@ -194,7 +211,7 @@ class ModelDeletions:
         model_id = request.model_id
         await self._registry.note_deletion(model_id, request.at_ms)
         if obstacle := await self._apply(model_id, request.at_ms, IDLE_SECONDS):
-            return encode(CopiesReport(remains=(f"a copy that is deleted later, because {obstacle}",)))
+            return encode(CopiesReport(remains=(_deleted_later(obstacle),)))
         kept = await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id)
         remains = await trio.to_thread.run_sync(deletion.remains_of, self._store, model_id)
         return encode(CopiesReport(keeps_model=kept is not None, remains=remains))
@@ -202,11 +219,15 @@ class ModelDeletions:
     def _is_applied(self, model_id: ModelId, at_ms: int) -> bool:
         return self._applied.get(model_id, -1) >= at_ms
 
+    def _is_pending(self, model_id: ModelId, at_ms: int) -> bool:
+        return not (self._is_applied(model_id, at_ms) or deletion.has_own_models(model_id, self._registry.records))
+
     async def _apply(self, model_id: ModelId, at_ms: int, wait_seconds: float = 0.0) -> str:
         """Apply a tombstone unless it is already applied. Returns why a retry is needed, or "" on success."""
         async with self._applying.hold(model_id):
             if self._is_applied(model_id, at_ms):
                 return ""
+            self._still_loaded.add(model_id)
             try:
                 await self._delete_copies(model_id, at_ms, wait_seconds)
             except (MeshinferError, OSError) as error:
@@ -228,6 +249,10 @@ class ModelDeletions:
 
         await trio.to_thread.run_sync(self._store.directory.require)
         await trio.to_thread.run_sync(self._store.observe_pull_time, at_ms)
+        with trio.move_on_after(min(wait_seconds, _CANCEL_SECONDS)):
+            await wait_until(lambda: not self._transfers.has(model_id), _POLL_SECONDS)
+        # Check this before the disk. A fetch that ends between the two checks would otherwise escape both.
+        is_arriving = self._transfers.has(model_id) or any(map(_is_loading, self._instances(model_id)))
         if await trio.to_thread.run_sync(deletion.has_automatic_copy, self._store, model_id, is_deleted):
             with trio.move_on_after(wait_seconds):
                 await wait_until(lambda: not self._is_busy(model_id), _POLL_SECONDS)
@@ -238,6 +263,8 @@ class ModelDeletions:
             await trio.to_thread.run_sync(self._store.remove_automatic, model_id, is_deleted)
             log.info("deleted this node's copy of %s, which a user has deleted", model_id)
             await self._announce()
+        elif is_arriving and not await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id):
+            raise Refused("it is being fetched")  # the fetch has not created its files yet
         if pulled_again:
             await self._planner.loads.forget_before(model_id, at_ms)
         if pulled_again or await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id):
@@ -263,10 +290,19 @@ class ModelDeletions:
 
     def _is_busy(self, model_id: ModelId) -> bool:
         """Whether the model is loading, has sessions, or serves as a user-chosen draft model on this machine."""
-        return any(
-            each.sessions or each.state in {"placing", "loading"} or each.placement.model_id != model_id
+        # The cards show a new session seconds late, so also ask this node's own seats.
+        return self._seats.was_used(model_id, trio.current_time() - _QUIET_SECONDS) or any(
+            each.sessions or _is_loading(each) or each.placement.model_id != model_id
             for each in self._instances(model_id)
         )
+
+
+def _is_loading(instance: Instance) -> bool:
+    return instance.state in {"placing", "loading"}
+
+
+def _deleted_later(obstacle: str) -> str:
+    return f"a copy that is deleted later, because {obstacle}"
 
 
 def _files_on(card: NodeCard, model_id: ModelId) -> bool:

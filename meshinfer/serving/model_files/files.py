@@ -26,6 +26,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import format_bytes, format_layers
 from meshinfer.models.corrections import correct
@@ -59,6 +60,8 @@ LOOK_SECONDS = 5.0
 """How often a backup node checks which layers it should copy for a failover."""
 RETRY_SECONDS = 300.0
 """Delay before retrying a failed copy of spare layers. It is long, because the usual cause is a full disk."""
+_STOP_POLL_SECONDS = 0.5
+"""How often a running copy of spare layers checks for a pause or a deletion. A delete request waits for it to stop."""
 
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
@@ -265,8 +268,9 @@ class ModelFiles:
 
     async def copy_layers(self, placement: Placement, start: int, end: int) -> None:
         """Fetch a backup copy of another node's layers at a throttled rate. Raises the same errors as `path`."""
-        info = await self._placed_version(placement)
+        # List the transfer before the first await, so that a deletion of the model waits for it.
         with self._shown(placement.model_id, start, end) as note:
+            info = await self._placed_version(placement)
             needed = _with_encoder(_layers(start, end, placement.layer_count), info.card, placement, start)
             part = await self._fetch_pieces(info, needed, note, is_spare=True)
             await self._fetch_head(info, placement, end, part, is_spare=True)
@@ -499,6 +503,7 @@ async def keep_spare_copies(
     this_node: ThisNode,
     copy: Callable[[Placement, int, int], Awaitable[None]],
     missing: Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]] | None = None,
+    is_being_deleted: Callable[[ModelId], bool] = lambda _model_id: False,
 ) -> None:
     """Keep a second copy of the files that a repair would need, until cancelled.
 
@@ -510,8 +515,11 @@ async def keep_spare_copies(
     retry_at: dict[tuple[str, int, int], float] = {}
     """When to retry each failed copy, by (model digest, start layer, end layer)."""
 
+    def may_copy(placement: Placement) -> bool:
+        return not (this_node.own_card().paused or is_being_deleted(placement.model_id))
+
     async def wanted(placement: Placement) -> Sequence[tuple[int, int]]:
-        if this_node.own_card().paused:
+        if not may_copy(placement):
             return ()
         if missing:
             return await missing(placement)
@@ -519,8 +527,9 @@ async def keep_spare_copies(
         return await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards))
 
     async def cancel_if_unwanted(scope: trio.CancelScope, placement: Placement, start: int, end: int) -> None:
-        while not this_node.own_card().paused:
-            await trio.sleep(LOOK_SECONDS)
+        while may_copy(placement):
+            with trio.move_on_after(LOOK_SECONDS):
+                await wait_until(lambda: not may_copy(placement), _STOP_POLL_SECONDS)
             is_wanted = any(first < end and start < last for first, last in await wanted(placement))
             # Do not cancel once the layers have arrived: the MTP head is copied after them.
             if not is_wanted and not has_files(
@@ -538,7 +547,7 @@ async def keep_spare_copies(
                 continue
             for start, end in await wanted(placement):
                 layers = placement.model_digest, start, end
-                if trio.current_time() < retry_at.get(layers, 0.0) or this_node.own_card().paused:
+                if trio.current_time() < retry_at.get(layers, 0.0) or not may_copy(placement):
                     continue
                 what = f"{format_layers([(start, end)])} of {placement.model_id}"
                 log.info("copying %s, to take them over if their node is lost", what)

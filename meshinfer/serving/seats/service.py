@@ -18,7 +18,7 @@ import trio
 
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, Refused
-from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.extra_slots import extra_slot_bytes
@@ -259,6 +259,11 @@ class SeatService:
             for seat in ready
             if seat.usage.sessions or seat.usage.cached_tokens or seat.usage.used_at > since
         ]
+
+    def was_used(self, model_id: ModelId, since: float) -> bool:
+        """Whether a seat of the model on this node, even one that is cut now, has become ready or worked after `since`."""
+        seats = self._ledger.running_seats()
+        return any(seat.placement.model_id == model_id and seat.usage.used_at > since for seat in seats)
 
     @property
     def loads_standby(self) -> bool:

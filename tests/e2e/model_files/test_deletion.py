@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,9 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
+from meshinfer.serving.model_files.files import LOOK_SECONDS
 from meshinfer.system.agent_process import end
-from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, local_mesh, wait_until
+from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, RunningAnswer, get, local_mesh, wait_until
 from tests.e2e.test_features import add, chat, language_model, question, split
 from tests.models.sources.test_local import in_ollama
 
@@ -88,8 +90,10 @@ def test_a_copy_that_was_pulled_on_another_node_stays_and_serves(mesh: LocalMesh
     chat(mesh, model, question(5))
     assert copies(mesh, "alpha", model)
     assert HTTP.request("DELETE", mesh.url("beta") + "/api/delete", json={"model": model}, timeout=60).is_success
-    assert copies(mesh, "alpha", model) == copies(mesh, "beta", model) == []
-    assert model not in listed(mesh, "beta")
+    assert not copies(mesh, "beta", model)
+    # beta does not call alpha if alpha has not announced its layers yet. The tombstone then arrives after the reply.
+    wait_until(lambda: not copies(mesh, "alpha", model), SETTLE_SECONDS, "alpha has deleted its layers")
+    wait_until(lambda: model not in listed(mesh, "beta"), SETTLE_SECONDS, "beta does not list the model")
 
 
 def test_ollamas_model_is_stored_only_to_run_and_follows_ollama(mesh: LocalMesh, model_store: Path) -> None:
@@ -121,6 +125,33 @@ def test_ollamas_model_is_stored_only_to_run_and_follows_ollama(mesh: LocalMesh,
     assert ask("beta").status_code == 404
     wait_until(
         lambda: copies(mesh, "alpha", "clerk") == copies(mesh, "beta", "clerk") == [], SETTLE_SECONDS, "no copies"
+    )
+
+
+def test_spare_layers_do_not_return_while_a_deleted_model_finishes_a_response(
+    mesh: LocalMesh, model_store: Path
+) -> None:
+    weights = (model_store / "smollm2-135m" / "model.gguf").read_bytes()
+    in_ollama(mesh.directory / "user-alpha", "talker/latest", model=weights)
+    asked = {"model": "talker", "messages": [question(5)], "max_tokens": 1}
+    assert HTTP.post(mesh.url("alpha") + "/v1/chat/completions", json=asked, timeout=PLACE_SECONDS).is_success
+
+    def has_spare_layers() -> bool:
+        state = get(mesh.url("beta"), "/models")
+        is_stored = any(each["part_bytes"] for each in state["models"] if "talker" in each["model_id"])
+        return is_stored and not state["transfers"]
+
+    wait_until(has_spare_layers, PLACE_SECONDS, "beta has copied the layers")
+    answer = RunningAnswer(mesh.url("alpha"), "Count.", 8000, model="talker", ignore_eos=True)
+    wait_until(lambda: any(each["sessions"] for each in mesh.runners("alpha")), SETTLE_SECONDS, "alpha serves")
+    assert "Still on alpha: a copy that is deleted later" in command(mesh, "beta", "rm", "talker")
+    wait_until(lambda: not copies(mesh, "beta", "talker"), SETTLE_SECONDS, "beta has deleted its layers")
+    time.sleep(2 * LOOK_SECONDS)
+    assert not copies(mesh, "beta", "talker")
+    assert copies(mesh, "alpha", "talker")
+    answer.beginning(1)
+    wait_until(
+        lambda: copies(mesh, "alpha", "talker") == copies(mesh, "beta", "talker") == [], SETTLE_SECONDS, "no copies"
     )
 
 

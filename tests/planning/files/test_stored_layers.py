@@ -7,6 +7,7 @@ from itertools import permutations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -149,8 +150,10 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     assert tried == [(0, 6), (0, 5)] * 3
 
 
-async def test_a_pause_ends_a_copy_and_starts_none(autojump_clock: MockClock) -> None:
-    topology, own = Topology.of([with_part("b", (0, 6)), with_part("c", (6, 8))], []), SimpleNamespace(paused=False)
+@pytest.mark.parametrize("cause", ["paused", "has_deleted"])
+async def test_a_pause_or_a_deletion_ends_a_copy_and_starts_none(autojump_clock: MockClock, cause: str) -> None:
+    topology = Topology.of([with_part("b", (0, 6)), with_part("c", (6, 8))], [])
+    own = SimpleNamespace(paused=False, has_deleted=False)
     placement = Placement(MODEL_ID, MODEL_DIGEST, 8, "pipeline", DIRECT, 512, 1, (Seat(B, 0, 6), Seat(C, 6, 8)))
     this_node: Any = SimpleNamespace(
         node_id=C,
@@ -163,14 +166,14 @@ async def test_a_pause_ends_a_copy_and_starts_none(autojump_clock: MockClock) ->
     ended: list[float] = []
 
     async def copy(*_: object) -> None:
-        own.paused = True
+        setattr(own, cause, True)
         try:
             await trio.sleep_forever()
         finally:
             ended.append(trio.current_time())
 
     with trio.move_on_after(10 * LOOK_SECONDS):
-        await keep_spare_copies(this_node, copy)
+        await keep_spare_copies(this_node, copy, is_being_deleted=lambda _: own.has_deleted)
     assert len(ended) == 1
     assert ended[0] < 5 * LOOK_SECONDS
 
