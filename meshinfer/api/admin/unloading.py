@@ -11,8 +11,7 @@ from meshinfer.api.admin.schemas import NeedingBatch
 from meshinfer.api.backend import Backend
 from meshinfer.api.batches.objects import models_needed_by
 from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
-from meshinfer.base.ids import ModelId
-from meshinfer.base.polling import wait_until
+from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.instances import Instance
@@ -24,6 +23,10 @@ IDLE_SECONDS = 10.0
 
 Nodes report their session counts up to 4 s late, so a model looks busy for that long after its last request.
 """
+_QUIET_SECONDS = 1.0
+"""How long a busy model must have no session to count as idle. A running response has none while its KV cache grows."""
+_REPORT_SECONDS = 4.0
+"""The longest delay of another node's session count."""
 _POLL_SECONDS = 0.25
 
 
@@ -89,19 +92,9 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
     Raises:
         Refused: a batch or a waiting request needs the model, or it is still serving requests after IDLE_SECONDS.
     """
-
-    def sessions() -> int:
-        found = {each.instance_id: each for each in _instances(backend, model_id)}
-        announced = (each.sessions for each in found.values())
-        # The cards show a new session seconds late, so also ask this node's own runners.
-        own = (each.sessions for each in backend.runners() if each.instance_id in found)
-        return max((*announced, *own), default=0)
-
     await require_unneeded(backend, model_id)
     backend.drop_idle_prefills(model_id)
-    with trio.move_on_after(IDLE_SECONDS):
-        await wait_until(lambda: not sessions(), _POLL_SECONDS)
-    if running := sessions():
+    if running := await _sessions_after_waiting(backend, model_id):
         raise Refused(
             f"{model_id} is serving {running} request{'s' * (running > 1)}",
             expected="none",
@@ -124,6 +117,34 @@ async def unload_everywhere(backend: Backend, model_id: ModelId) -> None:
     else:
         await require_unneeded(backend, model_id)
         await backend.forget(model_id)
+
+
+async def _sessions_after_waiting(backend: Backend, model_id: ModelId) -> int:
+    """Wait up to IDLE_SECONDS until the model is idle, and return 0. If it stays busy, return its session count."""
+
+    def epochs() -> set[tuple[InstanceId, int]]:
+        return {(each.instance_id, each.epoch) for each in _instances(backend, model_id)}
+
+    running, known, idle_at = _sessions(backend, model_id), epochs(), trio.current_time() + _QUIET_SECONDS
+    with trio.move_on_after(IDLE_SECONDS):
+        while running:
+            await trio.sleep(_POLL_SECONDS)
+            now = trio.current_time()
+            if epochs() - known:  # the KV cache may have grown, and the new epoch's sessions are reported late
+                known, idle_at = epochs(), now + _REPORT_SECONDS
+            if sessions := _sessions(backend, model_id):
+                running, idle_at = sessions, max(idle_at, now + _QUIET_SECONDS)
+            elif now >= idle_at:
+                running = 0
+    return running
+
+
+def _sessions(backend: Backend, model_id: ModelId) -> int:
+    found = {each.instance_id: each for each in _instances(backend, model_id)}
+    announced = (each.sessions for each in found.values())
+    # The cards show a new session seconds late, so also ask this node's own runners.
+    own = (each.sessions for each in backend.runners() if each.instance_id in found)
+    return max((*announced, *own), default=0)
 
 
 def _instances(backend: Backend, model_id: ModelId) -> list[Instance]:

@@ -28,7 +28,6 @@ from meshinfer.cli.agents.agent_lookup import (
     update_selected,
 )
 from meshinfer.cli.agents.home_cache import clear_in_home
-from meshinfer.cli.agents.instances import is_answering
 from meshinfer.cli.engine.extras import can_ask, offer_for_images, offering_extra
 from meshinfer.cli.model_files.model_fit import THIS_MACHINE, Rooms, estimated_fit, own_room, rooms_of
 from meshinfer.cli.model_files.pulling import get_model, mesh_offer, pull_by_agent
@@ -450,7 +449,7 @@ def _model_to_delete(name: str, home: Path | None, api_key: str) -> tuple[ModelN
 def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unloads: bool = False) -> None:
     """Delete a model from this node, including an incomplete download, and its automatic copies from other nodes.
 
-    With `unloads`, its idle instances on this machine are unloaded first.
+    With `unloads`, the agent unloads the model first, unless it is serving requests.
     """
     from meshinfer.api.naming.model_names import MeantModel
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
@@ -464,14 +463,10 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
     model, (records, frees_weights) = resolved.pulled_as or resolved.name, names.after_removal(resolved)
     if frees_weights and (api := api_of(place)):
         _require_no_batch(api, api_key, model, resolved.model_id)
-    if unloads and whole and frees_weights and (api := api_of(place)):
-        for instance in instances_here(api, api_key, resolved.model_id):
-            if not is_answering(instance):
-                delete(api, api_key, f"/instance/{instance['instance_id']}")
     update_selected(None, home)  # update the agent first: an outdated agent would not delete the copies on other nodes
     # Check whether this home's agent has the model loaded. An agent whose API is not up yet has loaded nothing.
     api = api_of(place)
-    if api and frees_weights and instances_here(api, api_key, resolved.model_id):
+    if api and frees_weights and not unloads and instances_here(api, api_key, resolved.model_id):
         raise Refused(
             f"{model} is in use: this node has layers of it in memory",
             do=f"`meshinfer unload {model} --api {api}` first",

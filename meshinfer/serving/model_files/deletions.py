@@ -8,13 +8,15 @@ copies, fetched from a node that kept the model. Versions that were pulled after
 use are deleted when they are idle. A tombstone that arrives late may affect user-defined models that the deleting node
 did not know about. It is then deferred until those models are deleted.
 
-While a deleted model finishes its responses, no node copies spare layers of it, because nothing would delete them.
+A deleted model may still finish its responses. Unless a node keeps the model, no node copies spare layers meanwhile,
+because nothing would delete them.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -53,6 +55,8 @@ _QUIET_SECONDS = 2.0
 """How long a model counts as busy after its last step. A running response has no session while its KV cache grows."""
 _CANCEL_SECONDS = 1.0
 """How long a delete request waits for a copy of spare layers, which stops when it sees the tombstone."""
+_RECENT_SECONDS = 24 * 3600.0
+"""How long a deletion stops spare copies. A model that still runs then has survived as layers of a copy that was kept."""
 _ANNOUNCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 
@@ -69,8 +73,6 @@ class ModelDeletions:
         self._drop_draft, self._idle_prefills = serving.planner.drop_draft_and_slots, serving.sessions.idle_prefills
         self._home, self._seats = self._node.settings.home, serving.seats
         self._applied: dict[ModelId, int] = read_state(self._home / FILE_NAME, dict[ModelId, int]) or {}
-        self._still_loaded: set[ModelId] = set()
-        """The models that have stayed loaded somewhere since this node first tried to apply their tombstones."""
         self._applying, self._writing = Locks[ModelId](), trio.Lock()
         self._node.transport.serve(DELETE_COPIES, self._on_request)
 
@@ -78,27 +80,35 @@ class ModelDeletions:
         """Apply new tombstones, until cancelled."""
         watch = self._node.mesh.changes()
         tried_at: dict[tuple[ModelId, int], float] = {}
+        loaded: set[ModelId] = set()
         while True:
             self._planner.node_waits.absences().deletions = tombstones = self._registry.deletions
-            self._still_loaded = set(filter(self._node.instances_of, self._still_loaded))
-            pending = [each for each in tombstones.items() if self._is_pending(*each)]
+            pending = [each for each in tombstones.items() if not self._is_applied(*each)]
+            pending = [each for each in pending if not deletion.has_own_models(each[0], self._registry.records)]
             tried_at = {each: tried_at.get(each, -math.inf) for each in pending}
             for each in pending:
                 if trio.current_time() >= tried_at[each] + RETRY_SECONDS:
                     tried_at[each] = trio.current_time()
                     await self._apply(*each)
+            was_loaded, loaded = loaded, {each.placement.model_id for each in self._node.instances()}
+            # A node fetches the tokenizer of a loaded model again, even after it has applied the model's tombstone.
+            for model_id in filter(self.is_being_deleted, was_loaded - loaded):
+                await trio.to_thread.run_sync(deletion.delete_texts, self._home, model_id)
             with trio.move_on_after(RETRY_SECONDS if pending else math.inf):
                 await watch.changed()
 
     def is_being_deleted(self, model_id: ModelId) -> bool:
-        """Whether this node has yet to apply a model's tombstone, or the model still runs and no node will keep it."""
-        if self._is_pending(model_id, self._registry.deletions.get(model_id, -1)):
+        """Whether this node has yet to apply a model's tombstone, or no node keeps a recently deleted model."""
+        deletions = self._registry.deletions
+        if model_id not in deletions or deletion.has_own_models(model_id, self._registry.records):
+            return False
+        if not self._is_applied(model_id, deletions[model_id]):
             return True
-        if model_id not in self._still_loaded:
+        if time.time() > deletions[model_id] / 1000 + _RECENT_SECONDS:
             return False
         absent = (each.card for each in self._planner.node_waits.absences().absent.values())
         cards = *self._node.mesh.topology().nodes, *absent
-        return not any(model_id in kept_models(card, self._registry.deletions) for card in cards)
+        return not any(model_id in kept_models(card, deletions) for card in cards)
 
     async def delete(self, model_id: ModelId) -> DeletionReports:
         """Delete a model, and its base model if nothing else needs that. No local runner may be using the model.
@@ -219,15 +229,11 @@ class ModelDeletions:
     def _is_applied(self, model_id: ModelId, at_ms: int) -> bool:
         return self._applied.get(model_id, -1) >= at_ms
 
-    def _is_pending(self, model_id: ModelId, at_ms: int) -> bool:
-        return not (self._is_applied(model_id, at_ms) or deletion.has_own_models(model_id, self._registry.records))
-
     async def _apply(self, model_id: ModelId, at_ms: int, wait_seconds: float = 0.0) -> str:
         """Apply a tombstone unless it is already applied. Returns why a retry is needed, or "" on success."""
         async with self._applying.hold(model_id):
             if self._is_applied(model_id, at_ms):
                 return ""
-            self._still_loaded.add(model_id)
             try:
                 await self._delete_copies(model_id, at_ms, wait_seconds)
             except (MeshinferError, OSError) as error:
@@ -249,12 +255,13 @@ class ModelDeletions:
 
         await trio.to_thread.run_sync(self._store.directory.require)
         await trio.to_thread.run_sync(self._store.observe_pull_time, at_ms)
+        deadline = trio.current_time() + wait_seconds
         with trio.move_on_after(min(wait_seconds, _CANCEL_SECONDS)):
             await wait_until(lambda: not self._transfers.has(model_id), _POLL_SECONDS)
         # Check this before the disk. A fetch that ends between the two checks would otherwise escape both.
         is_arriving = self._transfers.has(model_id) or any(map(_is_loading, self._instances(model_id)))
         if await trio.to_thread.run_sync(deletion.has_automatic_copy, self._store, model_id, is_deleted):
-            with trio.move_on_after(wait_seconds):
+            with trio.move_on_at(deadline):
                 await wait_until(lambda: not self._is_busy(model_id), _POLL_SECONDS)
             is_later = all(each.placement.model_digest.startswith(pulled_again) for each in self._instances(model_id))
             if self._transfers.has(model_id) or not (is_later or await self.free(model_id)):

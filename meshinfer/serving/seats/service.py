@@ -261,7 +261,7 @@ class SeatService:
         ]
 
     def was_used(self, model_id: ModelId, since: float) -> bool:
-        """Whether a seat of the model on this node, even one that is cut now, has become ready or worked after `since`."""
+        """Whether a local seat of the model became ready or did work after `since`. Cut seats count too."""
         seats = self._ledger.running_seats()
         return any(seat.placement.model_id == model_id and seat.usage.used_at > since for seat in seats)
 

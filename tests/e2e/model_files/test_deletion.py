@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,17 @@ from typer.testing import CliRunner
 from meshinfer.cli.app import app
 from meshinfer.serving.model_files.files import LOOK_SECONDS
 from meshinfer.system.agent_process import end
-from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, RunningAnswer, get, local_mesh, wait_until
+from tests.e2e.mesh import (
+    HTTP,
+    PLACE_SECONDS,
+    SETTLE_SECONDS,
+    LocalMesh,
+    RunningAnswer,
+    get,
+    instances,
+    local_mesh,
+    wait_until,
+)
 from tests.e2e.test_features import add, chat, language_model, question, split
 from tests.models.sources.test_local import in_ollama
 
@@ -135,6 +146,8 @@ def test_spare_layers_do_not_return_while_a_deleted_model_finishes_a_response(
     in_ollama(mesh.directory / "user-alpha", "talker/latest", model=weights)
     asked = {"model": "talker", "messages": [question(5)], "max_tokens": 1}
     assert HTTP.post(mesh.url("alpha") + "/v1/chat/completions", json=asked, timeout=PLACE_SECONDS).is_success
+    mesh.delete_all("alpha")
+    mesh.place("alpha", 1, 8192, {"alpha": 30}, model_id="ollama/talker")
 
     def has_spare_layers() -> bool:
         state = get(mesh.url("beta"), "/models")
@@ -145,14 +158,34 @@ def test_spare_layers_do_not_return_while_a_deleted_model_finishes_a_response(
     answer = RunningAnswer(mesh.url("alpha"), "Count.", 8000, model="talker", ignore_eos=True)
     wait_until(lambda: any(each["sessions"] for each in mesh.runners("alpha")), SETTLE_SECONDS, "alpha serves")
     assert "Still on alpha: a copy that is deleted later" in command(mesh, "beta", "rm", "talker")
-    wait_until(lambda: not copies(mesh, "beta", "talker"), SETTLE_SECONDS, "beta has deleted its layers")
+    parts = mesh.directory / "beta" / "models" / ".parts"
+    wait_until(lambda: not any(parts.glob("*talker*")), SETTLE_SECONDS, "beta has deleted its layers")
     time.sleep(2 * LOOK_SECONDS)
-    assert not copies(mesh, "beta", "talker")
+    assert not any(parts.glob("*talker*"))
+    end(mesh.agents["beta"].process)
+    start(mesh, "beta")
+    time.sleep(2 * LOOK_SECONDS)
+    assert not any(parts.glob("*talker*"))
     assert copies(mesh, "alpha", "talker")
     answer.beginning(1)
     wait_until(
         lambda: copies(mesh, "alpha", "talker") == copies(mesh, "beta", "talker") == [], SETTLE_SECONDS, "no copies"
     )
+
+
+def test_a_deletion_is_refused_while_the_kv_cache_of_a_response_grows(mesh: LocalMesh, model_store: Path) -> None:
+    model = add(mesh, Path(shutil.copy(model_store / "smollm2-135m" / "model.gguf", mesh.directory / "growing.gguf")))
+    mesh.delete_all("alpha")
+    split(mesh, model, {"alpha": 15, "beta": 15})
+    (before,) = instances(mesh.url("alpha"))
+    answer = RunningAnswer(mesh.url("alpha"), "Count.", 8000, model=model, ignore_eos=True)
+    wait_until(lambda: any(each["sessions"] for each in mesh.runners("beta")), SETTLE_SECONDS, "beta serves")
+    epoch = before["epoch"]
+    while epoch < before["epoch"] + 2:
+        assert "is serving 1 request" in command(mesh, "beta", "rm", model)
+        epoch = instances(mesh.url("alpha"))[0]["epoch"]
+    answer.beginning(1)
+    assert "Deleted" in command(mesh, "alpha", "rm", model)
 
 
 def test_a_model_from_a_changed_folder_leaves_the_earlier_weights(mesh: LocalMesh, tmp_path: Path) -> None:
