@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -55,7 +54,7 @@ _QUIET_SECONDS = 2.0
 """How long a model counts as busy after its last step. A running response has no session while its KV cache grows."""
 _CANCEL_SECONDS = 1.0
 """How long a delete request waits for a copy of spare layers, which stops when it sees the tombstone."""
-_RECENT_SECONDS = 24 * 3600.0
+_RECENT_MS = 24 * 3600 * 1000
 """How long a deletion stops spare copies. A model that still runs then has survived as layers of a copy that was kept."""
 _ANNOUNCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
@@ -104,11 +103,10 @@ class ModelDeletions:
             return False
         if not self._is_applied(model_id, deletions[model_id]):
             return True
-        if time.time() > deletions[model_id] / 1000 + _RECENT_SECONDS:
-            return False
         absent = (each.card for each in self._planner.node_waits.absences().absent.values())
         cards = *self._node.mesh.topology().nodes, *absent
-        return not any(model_id in kept_models(card, deletions) for card in cards)
+        is_kept = any(model_id in kept_models(card, deletions) for card in cards)
+        return not is_kept and self._store.clock_ms() < deletions[model_id] + _RECENT_MS
 
     async def delete(self, model_id: ModelId) -> DeletionReports:
         """Delete a model, and its base model if nothing else needs that. No local runner may be using the model.
