@@ -161,7 +161,8 @@ class WifiCheck:
     ) -> None:
         self._transport, self._topology, self._adapter_towards = transport, topology, adapter_towards
         self._watch, self._one_check = _LoopWatch(), trio.Lock()
-        self._adapters: dict[NodeId, str] = {}
+        self._adapters: dict[str, str] = {}
+        """The adapter towards each host. A peer's host changes when its link moves between Wi-Fi and a cable."""
         self._adapters_until = -math.inf
         transport.serve(TIMED_PING, self._on_ping)
 
@@ -261,7 +262,8 @@ class WifiCheck:
         if now > self._adapters_until:
             self._adapters.clear()
         self._adapters_until = now + _CALL_SECONDS
-        if peer not in self._adapters:
-            host = self._transport.peer_host(peer)
-            self._adapters[peer] = self._adapter_towards(host)[:64] if host else ""
-        return self._adapters[peer]
+        if not (host := self._transport.peer_host(peer)):
+            return ""
+        if host not in self._adapters:
+            self._adapters[host] = self._adapter_towards(host)[:64]
+        return self._adapters[host]

@@ -85,7 +85,7 @@ def test_responses_go_on_while_a_cable_is_plugged_and_pulled(
             assert [each["peer"]["adapter"] for each in get(asked, "/topology/wifi")["links"]] == ["wlan0"]
             room.machines.plug_cable("n0", "n1")
             wait_for("all connections use the cable", 90, lambda: _uses_only(room, "eth0", "169.254."))
-            wait_for("both have announced it", 30, lambda: get(asked, "/topology/wifi")["links"] == [])
+            wait_for("neither end reports Wi-Fi", 30, lambda: get(asked, "/topology/wifi")["links"] == [])
             wait_for("a story has just begun", 60, lambda: 0 < len(answers[-1].times) < 30)
             connections = _cable_connections(room, "n1") if as_windows else []
             room.machines.pull_cable("n1")

@@ -205,3 +205,16 @@ def test_random_pauses_are_rarely_taken_for_periodic_ones(share: float) -> None:
         return trips
 
     assert sum(bool(periodic_pauses(series(random.Random(seed)))) for seed in range(200)) <= 1
+
+
+async def test_a_link_that_has_moved_to_a_cable_is_left_out_at_once(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    air = Air(GOOD, 1, (ANNA, BEN))
+    anna, _ = (
+        WifiCheck(AirTransport(air, node), lambda: Topology.of((), ()), lambda host: "" if host == "cable" else "wlan0")
+        for node in air.nodes
+    )
+    assert len(await anna.check()) == 1
+    monkeypatch.setattr(AirTransport, "peer_host", lambda _self, _peer: "cable")
+    assert await anna.check() == []
