@@ -61,6 +61,11 @@ def question(name: str) -> dict[str, Any]:
     return asked | {"logprobs": True, "top_logprobs": 2}
 
 
+def is_near_tie(step: dict[str, Any]) -> bool:
+    best, second = (each["logprob"] for each in step["top_logprobs"])
+    return best - second < NEAR_TIE
+
+
 def compare(url: str, name: str, theirs: dict[str, Any]) -> None:
     """Up to the first near tie."""
     reply = HTTP.post(f"{url}/api/generate", json=question(name), timeout=120)
@@ -70,10 +75,11 @@ def compare(url: str, name: str, theirs: dict[str, Any]) -> None:
     assert len(theirs["logprobs"]) > 1
     errors = []
     for own, expected in zip(ours["logprobs"], theirs["logprobs"], strict=False):
-        best, second = (each["logprob"] for each in expected["top_logprobs"])
-        errors.append(abs(own["logprob"] - best))
+        errors.append(abs(own["logprob"] - expected["logprob"]))
         if own["token"] != expected["token"]:
-            assert best - second < NEAR_TIE, (own, expected)
+            # If the two sides choose different experts, only one of them may see the tie.
+            is_own_tie = is_near_tie(own) and own["top_logprobs"][1]["token"] == expected["token"]
+            assert is_near_tie(expected) or is_own_tie, (own, expected)
             break
     else:
         assert len(ours["logprobs"]) == len(theirs["logprobs"])
