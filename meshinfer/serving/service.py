@@ -105,7 +105,8 @@ class Serving(NamedTuple):
             checks.deleted(deletion)
 
         seats.on_deletion = deleted
-        return cls(this_node, *services, pausing, ChosenReturns(this_node, planner), detached, batches, checks)
+        returns = ChosenReturns(this_node, planner, client.choices)
+        return cls(this_node, *services, pausing, returns, detached, batches, checks)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of a request, or has a seat of an instance that is still loading."""

@@ -50,6 +50,13 @@ FOUND = {
         600491, ((0, "long_request", 23516), (0, "script", 52845), (7, "batch", 16781), (10, "full_disk", 17181))
     ),
     "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
+    "a chosen laptop is away during the load": RunScript(
+        7310042,
+        (
+            *((0, "long_request", 49583), (3, "batch", 23410), (10, "page_chat", 33526)),
+            *((13, "leave", 25899), (16, "load", 22128)),
+        ),
+    ),
 }
 
 

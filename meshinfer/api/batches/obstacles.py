@@ -49,7 +49,7 @@ class BatchObstacles:
     async def require_whole_context(self, tokens: int) -> None:
         """Raise NoRoom if the context would reach `tokens` but for an absent laptop or a pinned model."""
         obstacle = await self.find(tokens)
-        # Do not wait for memory that other programs use: they always use some, so an endless response would be retried
-        # forever.
-        if obstacle and obstacle.reason not in ("other_programs", "busy"):
+        # Other programs always use some memory, and a load's options last. Waiting for either would retry an endless
+        # response forever.
+        if obstacle and obstacle.reason not in ("other_programs", "load_options", "busy"):
             raise NoRoom(obstacle.what, do=obstacle.do, reason=CONTEXT_CUT)

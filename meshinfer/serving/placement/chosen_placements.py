@@ -36,6 +36,10 @@ REFUSED_SECONDS = 60.0
 """Delay before sending the choices again to a node that refused them. The node may only have been overloaded."""
 
 
+def _as_choice(placement: Placement) -> Placement:
+    return replace(placement.stands_in_for or placement, auto_draft=None, extra_slots=0)
+
+
 class ChosenPlacements:
     """This node's replica of the placement that a user last chose for each model."""
 
@@ -64,11 +68,32 @@ class ChosenPlacements:
     async def placed(self, request: Place, placement: Placement) -> None:
         """Record or clear the model's chosen placement after a user's `request` has led to `placement`."""
         if request.is_fixed:
-            chosen = replace(placement.stands_in_for or placement, auto_draft=None, extra_slots=0)
             constraints = None if request.placement else request.constraints
-            await self._record(ChosenPlacement(request.model_id, 0, chosen, constraints))
+            await self._record(ChosenPlacement(request.model_id, 0, _as_choice(placement), constraints))
         elif request.replaces:
             await self.forget(request.model_id)
+
+    def allowed_nodes(self, running: Placement) -> tuple[NodeId, ...]:
+        """The nodes onto which the KV pool of `running` may grow. Empty if no user has fixed the placement.
+
+        A user who names nodes allows all of them, even if the first placement needs fewer. A user who gives layers,
+        memory limits or a whole placement has chosen the split, which then stays on its nodes.
+        """
+        if not running.is_fixed:
+            return ()
+        choice = self.latest.get(running.model_id)
+        asked = choice and choice.constraints
+        if not asked or asked.layers or asked.memory_limits:
+            return running.node_ids
+        named = (each for each in asked.nodes or self._node.mesh.topology().by_id if each not in asked.exclude)
+        return tuple(dict.fromkeys((*running.node_ids, *named)))[:256]
+
+    async def follow_growth(self, old: Placement, new: Placement) -> None:
+        """Keep the choice in step with a pool that has grown onto further nodes, so that the model does not move back."""
+        choice = self.latest.get(old.model_id)
+        was_as_chosen = choice and choice.placement and {*choice.placement.node_ids} == {*old.node_ids}
+        if choice and was_as_chosen and old.is_fixed and not {*new.node_ids} <= {*old.node_ids}:
+            await self._record(replace(choice, placement=_as_choice(new)))
 
     async def remember(self, request: Place) -> None:
         """Make the model's recorded placement choice apply after restarts too.

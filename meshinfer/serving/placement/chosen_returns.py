@@ -61,9 +61,8 @@ def _layers_on(node: NodeId, placement: Placement) -> int:
 class ChosenReturns:
     """Tracks the models that are not on their user's chosen placement, and plans their return."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
-        self._node, self._planner = this_node, planner
-        self.choices = ChosenPlacements(this_node, planner.node_waits)
+    def __init__(self, this_node: ThisNode, planner: PlannerService, choices: ChosenPlacements) -> None:
+        self._node, self._planner, self.choices = this_node, planner, choices
         self._candidates = NextPlacements(this_node)
         self.backoffs: Mapping[InstanceId, MoveBackoff] = {}
         """Set by `VoluntaryMoves`."""

@@ -44,6 +44,7 @@ from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
+from meshinfer.serving.placement.chosen_placements import ChosenPlacements
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.extra_placing import ExtraPlacing
@@ -106,7 +107,8 @@ class PlannerClient:
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)
         self.disk_failovers = DiskFailovers(this_node, planner)
-        self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers)
+        self.choices = ChosenPlacements(this_node, planner.node_waits)
+        self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers, self.choices)
         self.slots = SlotGrowth(this_node, planner)
         self.interruptions = Interruptions(this_node, self.node_waits, self.disk_failovers, self.growth)
         self.loads = RememberedLoads(this_node, self.load_records)

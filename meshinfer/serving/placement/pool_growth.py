@@ -13,8 +13,8 @@ reading experts from disk (`disk_failover`).
 To add the vision encoder, the same steps are tried with the current pool size. If they all fail, the pool is shrunk
 once the instance is idle.
 
-A placement that a user has fixed stays on its nodes. Running sessions are reopened in the new epoch, as after a
-failover.
+A placement that a user has fixed grows only onto the nodes that the user's choice allows. Running sessions are reopened
+in the new epoch, as after a failover.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from meshinfer.planning.search.settling import can_shift
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, Absence, NodeAway
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.chosen_placements import ChosenPlacements
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.planner_service import PlannerService
@@ -61,9 +62,14 @@ class PoolGrowth:
     """Grows the KV cache pools of instances when this node's requests need more."""
 
     def __init__(
-        self, this_node: ThisNode, planner: PlannerService, eviction: Eviction, disks: DiskFailovers | None = None
+        self,
+        this_node: ThisNode,
+        planner: PlannerService,
+        eviction: Eviction,
+        disks: DiskFailovers,
+        choices: ChosenPlacements,
     ) -> None:
-        self._disks = disks
+        self._disks, self._choices = disks, choices
         self._this_node = this_node
         self._planner = planner
         self._eviction = eviction
@@ -100,7 +106,7 @@ class PoolGrowth:
         running = (each for each in self._running(model_id) if not absences.of(each))
         pools = [each.placement.pool_tokens for each in running]
         in_memory = await self._longest_beside(self._this_node.pinned() - {model_id}, card, ())
-        on_disk = await self._disks.longest_tokens(model_id) if self._disks and in_memory < limit else 0
+        on_disk = await self._disks.longest_tokens(model_id) if in_memory < limit else 0
         return min(max(in_memory, on_disk, *pools), limit)
 
     async def obstacle(self, card: ModelCard, tokens: int, unseen: Collection[str] = ()) -> NoRoom | None:
@@ -111,32 +117,40 @@ class PoolGrowth:
         node, model_id = self._this_node, card.model_id
         absent = self._planner.node_waits.absences().absent
         cards = (node.mesh.topology().by_id | {node_id: each.card for node_id, each in absent.items()}).values()
-        best = [
-            replace(each.emptied, memory_usable_bytes=max(each.memory_usable_bytes, each.memory_ceiling_bytes))
-            for each in cards
-        ]
+        emptied = [each.emptied for each in cards]
+        best = [replace(it, memory_usable_bytes=max(it.memory_usable_bytes, it.memory_ceiling_bytes)) for it in emptied]
         chosen = node.settings.kv_cache
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
-        longest: int = await node.in_thread(
-            partial(longest_context, card, best, node.settings.prefill_chunk_tokens, kv_format)
-        )
+
+        async def fits(nodes: list[NodeCard]) -> bool:
+            chunk_tokens = node.settings.prefill_chunk_tokens
+            return tokens <= await node.in_thread(partial(longest_context, card, nodes, chunk_tokens, kv_format))
+
         subject = f"a conversation of {tokens} tokens with {model_id}" if tokens > 1 else model_id
-        if tokens > longest:
+        if not await fits(best):
             names = format_list(sorted(unseen)[:8])
             if not names or tokens > context_limit(card):
                 return None
             do = "start meshinfer there, or use `meshinfer remove` if it is gone for good"
             return NoRoom(f"{subject} may need {names}, whose memory is unknown", do=do, reason="node_away", node=names)
+        busy = NoRoom(f"{subject} seems to fit now", do="try again", reason="busy")
         if tokens <= await self.present_context(model_id, card):
-            return NoRoom(f"{subject} seems to fit now", do="try again", reason="busy")
+            return busy
         if absent:
             return NodeAway(subject, [*absent.values()], trio.current_time())
         if pinned := format_list(sorted(node.pinned() - {model_id})):
             return NoRoom(f"{subject} does not fit beside the pinned {pinned}", do="unload that", reason="pinned")
-        # `memory_ceiling_bytes` includes the operating system's memory, whose minimum is unknown. So the advice must
-        # cover the case that closing programs does not help.
-        do = "close some; if the system itself holds that memory, add a laptop or cancel the batch"
-        return NoRoom(f"{subject} needs memory that other programs use", do=do, reason="other_programs")
+        if not await fits(emptied):
+            # `memory_ceiling_bytes` includes the operating system's memory, whose minimum is unknown. So the advice must
+            # cover the case that closing programs does not help.
+            do = "close some; if the system itself holds that memory, add a laptop or cancel the batch"
+            return NoRoom(f"{subject} needs memory that other programs use", do=do, reason="other_programs")
+        for placement in (each.placement for each in self._running(model_id)):
+            if placement.is_fixed or placement.forced_engine or placement.kv_cache not in ("", kv_format):
+                names = format_list(dict.fromkeys(map(node.called, placement.node_ids)))
+                what = f"{subject} does not fit with the options of its load on {names}"
+                return NoRoom(what, do=f"run `meshinfer unload {model_id}`, or cancel the batch", reason="load_options")
+        return busy  # a laptop that has just returned does not count yet
 
     def briefly_absent(self, model_id: ModelId) -> list[Absence]:
         """Return the recently lost nodes whose memory still counts towards the advertised context length.
@@ -161,7 +175,7 @@ class PoolGrowth:
         """
         node, absences = self._this_node, self._planner.node_waits.absences()
         own = [each.placement for each in self._running(card.model_id)]
-        fixed_on = {node_id for each in own if each.is_fixed for node_id in (each.stands_in_for or each).node_ids}
+        fixed_on = {node_id for each in own for node_id in self._choices.allowed_nodes(each.stands_in_for or each)}
         chosen = own[0].kv_cache if own else node.settings.kv_cache
         kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
         constraints = Constraints.like(own[0]) if own else Constraints()
@@ -212,16 +226,11 @@ class PoolGrowth:
             old = running[0].placement
             keeps_encoder = images or (old.vision and not is_needed)
             needed_tokens = tokens if is_needed else 0
-            same_seats, anywhere = _asks(
-                old, max(tokens, old.pool_tokens), limit, avoid, needed_tokens, images=keeps_encoder
-            )
+            asks = partial(_asks, old, self._choices.allowed_nodes(old), limit, avoid, needed_tokens)
+            same_seats, anywhere = asks(max(tokens, old.pool_tokens), images=keeps_encoder)
             same_seats = await self._limited_to_keep_features(running[0], card, same_seats, is_needed=is_needed)
             try:
-                if (
-                    is_needed
-                    and self._disks
-                    and (request := await self._disks.ask(model_id, tokens, avoid, images=images))
-                ):
+                if is_needed and (request := await self._disks.ask(model_id, tokens, avoid, images=images)):
                     request = replace(request, replaces=True, least_pool_tokens=tokens)
                     await self._eviction.wait_for_resize(await self._first_of(same_seats, [request]))
                 elif is_needed:
@@ -231,12 +240,13 @@ class PoolGrowth:
                     except NoRoom as error:
                         if tokens >= old.pool_tokens or isinstance(error, MemoryInUse):
                             raise
-                        _, smaller = _asks(old, tokens, limit, avoid, needed_tokens, images=True)
+                        _, smaller = asks(tokens, images=True)
                         # Fail at once if even a smaller pool cannot fit. Waiting for the instance to become idle would
                         # block other requests for nothing.
                         if not await self._eviction.could_fit(smaller):
                             raise
                         placed = await self._shrink(running[0], smaller)
+                    await self._choices.follow_growth(old, placed.placement)
                     await self._eviction.wait_for_resize(placed)
                 elif same_seats:
                     with suppress(NoRoom):
@@ -294,9 +304,16 @@ class PoolGrowth:
 
 
 def _asks(
-    old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId], needed_tokens: int, *, images: bool
+    old: Placement,
+    allowed: tuple[NodeId, ...],
+    limit: int,
+    avoid: frozenset[NodeId],
+    needed_tokens: int,
+    tokens: int,
+    *,
+    images: bool,
 ) -> tuple[list[Place], list[Place]]:
-    """Build two lists of requests for a larger KV pool: on the same seats, and on any nodes.
+    """Build two lists of requests for a larger KV pool: on the same seats, and on any `allowed` nodes.
 
     Largest pools come first.
     """
@@ -305,7 +322,7 @@ def _asks(
     out_of_reach = tuple(sorted(avoid))[:256]
     constraints = Constraints.like(old)
     if old.is_fixed:
-        constraints = replace(constraints, nodes=old.node_ids, strategy=old.strategy)
+        constraints = replace(constraints, nodes=allowed, strategy=old.strategy)
     request = Place(
         old.model_id,
         Workload(),

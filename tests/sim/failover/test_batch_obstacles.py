@@ -99,6 +99,38 @@ def test_embeddings_wait_for_the_memory_of_other_programs() -> None:
     play(scenario)
 
 
+@pytest.mark.parametrize("option", ["nodes", "objective"])
+def test_a_long_row_gets_all_laptops_that_the_load_allows(option: str) -> None:
+    async def scenario(household: Household) -> None:
+        (laptop, other), model_id = household.laptops, MODELS[0].model_id
+        options = {"nodes": [laptop.name, other.name]} if option == "nodes" else {"objective": "throughput"}
+        other.node.serving.this_node.announce(memory_usable_bytes=MIB)
+        await trio.sleep(1)
+        loaded = await laptop.call("POST", "/instance", {"model_id": model_id, **options})
+        assert len(loaded.json["seats"]) == 1
+        other.node.serving.this_node.announce(memory_usable_bytes=LAPTOP_BYTES)
+        await trio.sleep(1)
+        path = await submit(laptop, COMPLETIONS, model=model_id, prompt=[5] * 770, max_tokens=2)
+        assert (await result(laptop, path))["usage"]["completion_tokens"] == 2
+        await trio.sleep(90)
+        assert [len(each.placement.seats) for each in laptop.node.instances()] == [2]
+        assert not laptop.node.serving.chosen_returns.reports()
+
+    play(scenario)
+
+
+def test_a_row_names_the_load_that_leaves_it_no_room() -> None:
+    async def scenario(household: Household) -> None:
+        laptop, model_id = household.laptops[0], MODELS[0].model_id
+        loaded = await laptop.call("POST", "/instance", {"model_id": model_id, "nodes": [laptop.name]})
+        path = await submit(laptop, COMPLETIONS, model=model_id, prompt=[5] * 770, max_tokens=2)
+        assert f"options of its load on {laptop.name}. Run `meshinfer unload" in await awaited(laptop, path)
+        await laptop.call("DELETE", f"/instance/{loaded.json['instance_id']}")
+        assert (await result(laptop, path))["usage"]["completion_tokens"] == 2
+
+    play(scenario)
+
+
 def test_a_response_that_an_absence_cuts_short_is_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshinfer.api.batches.job._CUT_FACTOR", 0.1)
     monkeypatch.setattr("meshinfer.serving.placement.pool_growth.LONGEST_DELAY_SECONDS", 0)
