@@ -8,19 +8,13 @@ The names in `__all__` are the supported Python API (docs/reference/python-api.m
 
 from importlib import import_module
 
-from meshinfer._compat.renamed_imports import install
-
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 __version__ = "0.9.0"
-
-install()
 
 
 def __getattr__(name: str) -> object:
     if name in __all__:
         return getattr(import_module("meshinfer.python_api"), name)
-    if name in ("renamed", "renamed_imports"):  # earlier releases imported these submodules with the package
-        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -3,5 +3,3 @@
 The product never imports this package. The simulator, which `meshinfer simulate` runs, is `meshinfer.testing`.
 Start with `chaos.py`.
 """
-
-import meshinfer  # noqa: F401  # pyright: ignore[reportUnusedImport] - `meshinfer._compat.renamed` must see our modules load

@@ -22,7 +22,7 @@ SAME_MEANING = {
 def test_a_public_class_shares_its_name_with_nothing_else() -> None:
     found: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for file in (*PACKAGE.rglob("*.py"), *PACKAGE.with_name("meshinfer_testing").rglob("*.py")):
-        if not any(file.is_relative_to(PACKAGE / name) for name in ("_vendor", "_compat")):
+        if not file.is_relative_to(PACKAGE / "_vendor"):
             for kind, name in DEFINITION.findall(file.read_text("utf-8")):
                 found[name].append((kind, str(file.relative_to(PACKAGE.parent))))
     shared = {

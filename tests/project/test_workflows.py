@@ -58,7 +58,7 @@ def test_a_mac_runs_a_test_of_each_module_with_code_for_macs() -> None:
     tests = "\n".join(each.read_text(encoding="utf-8") for each in files)
     untested: list[str] = []
     for path in sorted((ROOT / "meshinfer").rglob("*.py")):
-        if {"_vendor", "_compat"}.isdisjoint(path.parts) and ONLY_ON_MACS.search(path.read_text(encoding="utf-8")):
+        if "_vendor" not in path.parts and ONLY_ON_MACS.search(path.read_text(encoding="utf-8")):
             package = ".".join(path.relative_to(ROOT).parent.parts)
             module = f"{package}.{path.stem}"
             is_named = module in tests or re.search(rf"from {package} import [\w, ]*\b{path.stem}\b", tests)

@@ -1,10 +1,8 @@
-"""A home directory made by release 0.1.0 opens unchanged, and a program written against it still runs."""
+"""A home directory made by release 0.1.0 opens unchanged."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import httpx
@@ -15,7 +13,6 @@ from tests.releases.conftest import DATA, copy_home
 
 pytestmark = pytest.mark.ci
 
-PROGRAM = DATA / "0.1.0" / "program.py"
 EXPECTED = json.loads((DATA / "0.1.0" / "expected.json").read_text(encoding="utf-8"))
 
 
@@ -43,11 +40,3 @@ def test_a_stored_model_gives_the_same_answer(opened: RunningAgent) -> None:
     answer = httpx.post(f"{opened.url}/v1/chat/completions", json=body, timeout=200).json()
     assert answer["choices"][0]["message"]["content"] == EXPECTED["answer"]
     assert answer["usage"]["prompt_tokens"] == EXPECTED["prompt_tokens"]
-
-
-def test_a_program_of_the_first_release_runs(opened: RunningAgent) -> None:
-    done = subprocess.run(
-        [sys.executable, str(PROGRAM), opened.url], capture_output=True, text=True, timeout=120, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1] == "all as before"

@@ -93,7 +93,7 @@ def test_a_node_ends_with_its_program(home: Path):
 def test_importing_the_package_loads_none_of_its_parts():
     loaded = python("import sys, meshinfer; print(*sorted(name for name in sys.modules if 'meshinfer.' in name))")
 
-    assert loaded.split() == ["meshinfer._compat", "meshinfer._compat.renamed", "meshinfer._compat.renamed_imports"]
+    assert loaded.split() == []
 
 
 def test_the_manual_has_every_name():
