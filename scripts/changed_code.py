@@ -15,7 +15,7 @@ from pathlib import Path
 
 from scripts.passes import CODE, git
 
-_MODULE = re.compile(r"\b(?:meshinfer|meshinfer_testing|scripts|tests)(?:\.\w+)+")
+_MODULE = re.compile(r"\b(?:meshinfer|scripts|tests)(?:\.\w+)+")
 
 
 def changed_files(commit: str, clone: Path) -> set[Path] | None:
@@ -38,7 +38,8 @@ def runs_any(tests: Iterable[Path], files: Iterable[Path], clone: Path) -> bool:
             return _home_of(file, clone) in directories
         # Imports show neither a deleted module, nor a helper that tests start by its path.
         is_helper = file.is_relative_to(clone / "tests") and not file.name.startswith("test_")
-        return file in modules or is_helper or not file.exists()
+        is_tool = file.is_relative_to(clone / "tests" / "tools")  # imported, or named as a module
+        return file in modules or (is_helper and not is_tool) or not file.exists()
 
     return any(map(is_run, files))
 

@@ -53,8 +53,9 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing import churn
 from meshinfer.testing.guarantees import percentile
-from meshinfer_testing import chaos_simulation, failing_stages
-from meshinfer_testing.chaos import (
+from scripts.passes import Passes, code_version
+from tests.tools import chaos_simulation, failing_stages
+from tests.tools.chaos import (
     IN_OTHER_FORMS,
     MIXED_ENGINES,
     OTHER_FORMS,
@@ -73,13 +74,12 @@ from meshinfer_testing.chaos import (
     scenarios,
     sleep_scenarios,
 )
-from meshinfer_testing.real_agents import chaos_agents, neighbours
-from meshinfer_testing.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
-from meshinfer_testing.real_agents.agent_witness import idle_cpu
-from meshinfer_testing.real_agents.faulty_channels import FaultyChannels
-from meshinfer_testing.real_agents.faulty_connections import FaultyConnections
-from meshinfer_testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
-from scripts.passes import Passes, code_version
+from tests.tools.real_agents import chaos_agents, neighbours
+from tests.tools.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
+from tests.tools.real_agents.agent_witness import idle_cpu
+from tests.tools.real_agents.faulty_channels import FaultyChannels
+from tests.tools.real_agents.faulty_connections import FaultyConnections
+from tests.tools.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
 
 LOG = Path("build/chaos")
 REAL_AGENTS = 5
@@ -444,7 +444,7 @@ def main() -> int:
     report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC, at {code_version()}\n")
     report.say(f"{platform.platform()}, {psutil.cpu_count()} cores, Python {platform.python_version()}. Made by `{' '.join(['./scripts/chaos', *sys.argv[1:]])}`.")  # fmt: skip
     report.say(
-        "The promises are those of `meshinfer_testing/chaos.py`. A pause is the longest time that the first client waited "
+        "The promises are those of `tests/tools/chaos.py`. A pause is the longest time that the first client waited "
         "for a token. 'Clients answered' leaves out those whose origin died."
     )
     fine = True

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from meshinfer_testing.real_templates import MISTRAL_5, template_names
+from tests.tools.real_templates import MISTRAL_5, template_names
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -21,7 +21,7 @@ class ModelFamily(NamedTuple):
     gguf: str
     """Its architecture in llama.cpp. Empty if the pinned llama.cpp lacks it."""
     template: str
-    """The chat template of `meshinfer_testing.real_templates` that has its format of tool calls."""
+    """The chat template of `tests.tools.real_templates` that has its format of tool calls."""
 
 
 FAMILIES = {

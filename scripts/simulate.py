@@ -1,4 +1,4 @@
-"""Plays seeds of the simulation of the whole product (`meshinfer_testing.product`), and prints what they exercised.
+"""Plays seeds of the simulation of the whole product (`tests.tools.product`), and prints what they exercised.
 
 The first failure of each promise is shrunk, and printed as a script for `tests/sim/test_product.py`.
 """
@@ -17,8 +17,8 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from itertools import combinations
 
-from meshinfer_testing.product.history import ACTIONS
-from meshinfer_testing.product.run import RunResult, RunScript, play, shrunk
+from tests.tools.product.history import ACTIONS
+from tests.tools.product.run import RunResult, RunScript, play, shrunk
 
 LIVELOCK_SECONDS = 120
 

@@ -1,12 +1,12 @@
 from collections.abc import Container, Iterable
 
-import pytest
-
 FULL_EXAMPLES = 100
 
 
 def slow_except(values: Iterable[object], default: Container[object]) -> list[object]:
     """Parameters of a test, of which only those in `default` run without `-m slow`."""
+    import pytest  # not at the top, because agents and benchmarks import `tests.tools`
+
     return [value if value in default else pytest.param(value, marks=pytest.mark.slow) for value in values]
 
 

@@ -21,8 +21,8 @@ from meshinfer.system.processes import WorkerProcess
 from meshinfer.text.grammar import compiler
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.templates import chat_template
-from meshinfer_testing.real_templates import real_template, real_text_model
 from scripts.bench.growth import agent_run, fill_hub_cache, lookup_after, numbered_tools, string_follower
+from tests.tools.real_templates import real_template, real_text_model
 
 SEARCHING_TEMPLATES = [
     "openai-gpt-oss-120b",

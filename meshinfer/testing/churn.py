@@ -3,7 +3,7 @@
     goodput   tokens per second of correct responses, while nodes die and restart in a Poisson process
     gaps      time between the tokens of a response, with and without the failure of an unrelated node
 
-A third figure, the speed of a response while its stages fail, is in `meshinfer_testing.failing_stages`.
+A third figure, the speed of a response while its stages fail, is in `tests.tools.failing_stages`.
 
 Time is virtual: it consists of the protocol's waiting times and the assumed times for steps, loading and prompts
 (`witness.SPEED`). Measurements with real processes are separate.

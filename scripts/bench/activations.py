@@ -19,11 +19,11 @@ from typing import Any, get_args
 
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from meshinfer_testing.real_agents.agent_group import MODEL
 from scripts.bench import assets
 from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, split, wait_until
 from scripts.bench.tables import spread
 from scripts.bench.wires import Cable, machines
+from tests.tools.real_agents.agent_group import MODEL
 
 PATIENCE = 60.0
 REQUESTS = 2

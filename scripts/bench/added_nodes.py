@@ -2,7 +2,7 @@
 
     python -m scripts.bench.added_nodes [--nodes 1 2 4 16] [--cases dense,300,agent ...]
 
-Each row adds unequal laptops to the same first ones. Times are virtual and repeatable (`meshinfer_testing.timed_mesh`).
+Each row adds unequal laptops to the same first ones. Times are virtual and repeatable (`tests.tools.timed_mesh`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import trio
 from meshinfer.base.units import GIB
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.testing.witness import run_repeatably
-from meshinfer_testing.timed_mesh import CABLE, DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 from scripts.bench.tables import header, row
+from tests.tools.timed_mesh import CABLE, DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 
 TOLERANCE = 1.05
 _SPEEDS = (1.0, 0.7, 0.1, 1.0, 0.3, 1.5, 0.05, 0.5)

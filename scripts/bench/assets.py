@@ -15,7 +15,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_templates import source_archive
+from tests.tools.real_templates import source_archive
 
 ROOT = Path(__file__).resolve().parents[2]
 ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets"

@@ -30,9 +30,6 @@ from meshinfer.engine.kernels.build import compiler_options
 from meshinfer.engine.llama.cpu.build import usable_library
 from meshinfer.engine.mlx.cpu.build import targets
 from meshinfer.system.native.kernel_compiler import ARITHMETIC, FLAGS
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import (
     EXPERTS_PER_TOKEN,
@@ -44,6 +41,9 @@ from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.llama_engine import answer
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group
+from tests.tools.real_agents.machines import OneMachine
 
 ANSWER_TOKENS, TEMPERATURE = 32, 0.7
 TRIAL_LAYERS, TRIAL_TOKENS = 8, 96

@@ -30,14 +30,14 @@ import numpy as np
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
-from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group, instances, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
 from scripts.bench.rivals import free_port
 from scripts.bench.second_laptop import WORDS, PinnedLaptops
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 OURS = "meshinfer"
 SAMPLING = {"temperature": 0.7, "top_k": 20, "top_p": 0.8, "ignore_eos": True}

@@ -24,15 +24,15 @@ from typing import Any
 import psutil
 
 from meshinfer.base.ids import ModelId
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
-from meshinfer_testing.real_agents.wifi import WifiLaptops
 from scripts.bench import assets
 from scripts.bench.failover import FREE_TOKENS, MEMORY_BYTES, PATIENCE_SECONDS, recomputed_tokens
 from scripts.bench.prefix_cache import WORDS
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.real_agents.wifi import WifiLaptops
 
 # Sampled, because the greedy token of random weights may have no text, and then causes no event.
 SAMPLING = {"temperature": 1, "seed": 0, "ignore_eos": True, "stream": True}

@@ -44,12 +44,12 @@ from meshinfer.models.store import ModelStore
 from meshinfer.serving.machine.speed_book import IDLE_LOAD
 from meshinfer.system.hardware.disk_speed import EXTENT_BYTES, READERS
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
-from meshinfer_testing.real_agents.machine_faults import kills_for_memory_work, memory_group
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench.gguf_shapes import HYBRID_MOE
 from scripts.bench.large_model_wifi import MODEL, stored
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
+from tests.tools.real_agents.machine_faults import kills_for_memory_work, memory_group
+from tests.tools.real_agents.machines import OneMachine
 
 PARTS = ("failover", "mlx", "llama")
 SHORT_TOKENS, FREE_TOKENS = 8, 1024

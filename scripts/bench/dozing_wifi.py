@@ -19,12 +19,12 @@ from dataclasses import replace
 from functools import partial
 
 from meshinfer.base.units import GIB
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, wait_for
-from meshinfer_testing.real_agents.wifi import LINUX_DOZE_SECONDS, Radio, WifiLaptops
 from scripts.bench.assets import ASSETS, ROOT
 from scripts.bench.gguf_shapes import SHAPES
 from scripts.bench.large_model_wifi import MODEL, stored
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, wait_for
+from tests.tools.real_agents.wifi import LINUX_DOZE_SECONDS, Radio, WifiLaptops
 
 Laptops = AgentGroup[WifiLaptops]
 AWAKE = Radio(loss=0)

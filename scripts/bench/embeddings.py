@@ -31,11 +31,11 @@ from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, get, instances, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench.assets import ASSETS
 from scripts.bench.tables import header, note, row, spread
 from scripts.bench.wires import compile_kernels
+from tests.tools.real_agents.agent_group import HTTP, agent_group, get, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 MODEL = ModelId("sentence-transformers/all-MiniLM-L6-v2")
 SENTENCE = "the river town had a small market where people from many villages came to sell bread fruit wool and tools"

@@ -2,7 +2,7 @@
 
     python -m scripts.bench.event_loop [--only "1,000 tools"] [--home DIRECTORY] [--steps] [--stacks]
 
-A real agent on loopback serves smollm2-135m; a task inside it measures the pauses (`meshinfer_testing.real_agents.loop_pauses`). Each request is
+A real agent on loopback serves smollm2-135m; a task inside it measures the pauses (`tests.tools.real_agents.loop_pauses`). Each request is
 sent alone, and the status and the time of its answer are printed with the longest pause meanwhile. A refusal is a good
 answer. On a busy machine, the CPU time of the agent in the pauses tells more than their length. `--steps` shows the
 tasks that ran in the longest pause, and `--stacks` what all threads did in pauses of more than 40 ms. That reads the stacks
@@ -39,9 +39,9 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import ending, start
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from meshinfer_testing.real_agents.loop_pauses import longest_pause, watching_loop
 from scripts.bench import assets
 from scripts.bench.event_loop_peer import PEER_CASES, Peer, peer_of
+from tests.tools.real_agents.loop_pauses import longest_pause, watching_loop
 
 MODEL = "smollm2-135m"
 AFTER_SECONDS = 0.15

@@ -37,14 +37,14 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer_testing.chaos import scenarios
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.chaos_agents import AgentChaos
-from meshinfer_testing.real_agents.machines import OneMachine, busy_cores
 from scripts.bench import assets
 from scripts.bench.prefix_cache import WORDS
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.chaos import scenarios
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.chaos_agents import AgentChaos
+from tests.tools.real_agents.machines import OneMachine, busy_cores
 
 FAULTS = {
     "a node is killed (`kill -9`)": "kill middle at token k",

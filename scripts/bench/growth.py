@@ -42,10 +42,10 @@ from meshinfer.text.text_process import TextProcess
 from meshinfer.topology.card import HeldModel, ModelVersion, NodeCard
 from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, Advance, Allowed, Follow
 from meshinfer.wire.records import MAX_RECORD_BYTES
-from meshinfer_testing.real_templates import real_template, real_text_model
-from meshinfer_testing.tiny_model import write_tiny_model
 from scripts.bench import assets
 from scripts.bench.tables import header, row
+from tests.tools.real_templates import real_template, real_text_model
+from tests.tools.tiny_model import write_tiny_model
 
 
 def cpu_ms(work: Callable[[], object]) -> float:

@@ -44,7 +44,7 @@ from meshinfer.base.garbage import collect_when_calm
 from meshinfer.config import Settings
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
-from meshinfer_testing.backend import MODEL_ID, NODE_IDS, FakeBackend, Script
+from tests.tools.backend import MODEL_ID, NODE_IDS, FakeBackend, Script
 
 TOKENS = 100
 """Length of a streamed answer."""

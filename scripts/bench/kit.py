@@ -24,12 +24,12 @@ from pathlib import Path
 
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.machines import CabledMachines
-from meshinfer_testing.small_model import link_store, small_model_store
 from scripts.bench.assets import run
 from scripts.bench.gguf_shapes import whole_depth_gguf
 from scripts.bench.tables import header, row, spread
 from tests.cli.kit.laptops import ASK, COMMAND, STICK, DebianLaptop
+from tests.tools.real_agents.machines import CabledMachines
+from tests.tools.small_model import link_store, small_model_store
 
 MESHINFER = (sys.executable, "-m", "meshinfer")
 

@@ -36,9 +36,9 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes, format_wait, parse_bytes
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
 from scripts.bench.large_model_wifi import on_wifi
 from tests.e2e.mesh import LocalMesh, get, local_mesh, wait_until
+from tests.tools.hub_server import hub_server
 
 MODEL = "bench/llama-8b-shape"
 SHAPE = {

@@ -23,11 +23,11 @@ from meshinfer.base.units import MIB, format_bytes
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
-from meshinfer_testing.real_agents.stream_client import Question
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from scripts.bench.gguf_shapes import HYBRID_MOE, Shape, write_gguf
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, AgentGroupError, get, instances, wait_for
+from tests.tools.real_agents.stream_client import Question
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 MODEL = ModelId("bench/hybrid-moe")
 PATIENCE_SECONDS = 900.0

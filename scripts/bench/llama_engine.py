@@ -23,14 +23,14 @@ from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS, IDLE_LOAD
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
 from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.rivals import rpc_servers
 from scripts.bench.tables import header, row, spread
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 ANSWER_TOKENS, STAGES = 48, 3
 PATIENCE_SECONDS = 600.0

@@ -24,10 +24,10 @@ from mlx_lm.models import llama
 from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.tables import header, row, spread
+from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group
+from tests.tools.real_agents.machines import OneMachine
 
 CONFIG = {
     "model_type": "llama",

@@ -116,7 +116,7 @@ class Pipeline(PipelineUnderTest):
         delay = ("--delay", str(self.setup.delay_seconds), "--only", "up")
         self.proxies.append(
             subprocess.Popen(
-                [sys.executable, "-m", "meshinfer_testing.real_agents.fault_proxy", *addresses, *delay],
+                [sys.executable, "-m", "tests.tools.real_agents.fault_proxy", *addresses, *delay],
                 stdout=subprocess.DEVNULL,
             )
         )

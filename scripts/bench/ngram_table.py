@@ -23,14 +23,14 @@ from meshinfer.base.units import GIB, format_bytes
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.guarantees import ObservedAnswer
-from meshinfer_testing.real_agents.agent_group import AgentGroup, AgentGroupError, get
-from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from scripts.bench import assets
 from scripts.bench.disk_failover import evict
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
 from scripts.bench.large_model_wifi import PATIENCE_SECONDS, Laptops, cut_text, disk_bytes
 from scripts.bench.tables import header, row, spread
+from tests.tools.real_agents.agent_group import AgentGroup, AgentGroupError, get
+from tests.tools.real_agents.stream_client import Question, ask
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 MODEL, TOKENS, MEMORY_BYTES = ModelId("bench/qwen4"), 64, 7 * GIB // 2
 

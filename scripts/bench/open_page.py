@@ -25,10 +25,10 @@ import psutil
 from playwright.sync_api import Page, expect, sync_playwright
 
 from meshinfer.system.agent_process import AgentProcessError
-from meshinfer_testing.real_agents.agent_group import AgentGroup, AgentGroupError, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
-from meshinfer_testing.small_model import small_model_store
 from scripts.bench.assets import chromium
+from tests.tools.real_agents.agent_group import AgentGroup, AgentGroupError, agent_group
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.small_model import small_model_store
 
 QUESTION = "What is the capital of France?"
 ANSWER_TOKENS = "24"

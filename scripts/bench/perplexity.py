@@ -25,11 +25,11 @@ import numpy as np
 from meshinfer.base.units import GIB
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, instances, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
-from meshinfer_testing.small_model import small_model_store
 from scripts.bench import assets
 from scripts.bench.tables import header, row
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.small_model import small_model_store
 
 WINDOW_TOKENS = 1024
 WINDOW_SECONDS = 600.0

@@ -14,11 +14,11 @@ from functools import partial
 
 from meshinfer.base.units import MIB
 from meshinfer.testing.guarantees import ObservedAnswer
-from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group
-from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
-from meshinfer_testing.small_model import small_model_store
 from scripts.bench.tables import header, row, spread
+from tests.tools.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group
+from tests.tools.real_agents.stream_client import Question, ask
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
+from tests.tools.small_model import small_model_store
 
 RADIO = Radio(rtt_seconds=0.016)
 MEMORY_BYTES = 180 * MIB

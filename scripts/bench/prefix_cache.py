@@ -20,11 +20,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
+from tests.tools.real_agents.machines import OneMachine
 
 WORDS = [
     "river",

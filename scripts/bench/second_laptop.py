@@ -20,12 +20,12 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, agent_group
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
-from meshinfer_testing.small_model import small_model_store
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
 from scripts.bench.tables import header, note, row, spread
+from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
+from tests.tools.small_model import small_model_store
 
 WORDS = [
     "river",

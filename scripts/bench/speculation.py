@@ -24,13 +24,13 @@ from meshinfer.cli.bench.figures import MeasuredAnswer, figures_of
 from meshinfer.cli.bench.requests import complete
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, instances
 from scripts.bench import assets, prefill_activations
 from scripts.bench.second_laptop import SETTLE_SECONDS, PinnedLaptops
 from scripts.bench.speculation_prompts import PROMPTS
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.tools.real_agents import agent_group as agents
+from tests.tools.real_agents.agent_group import HTTP, agent_group, instances
 
 MODEL = ModelId("bench/smollm2-1.7b-q4")
 CLIENTS, CLIENT_TOKENS = 4, 48

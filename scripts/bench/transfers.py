@@ -34,9 +34,9 @@ from meshinfer.models.transfer.download import Holder, PieceTransfers
 from meshinfer.models.transfer.exchange import fetch_from_all
 from meshinfer.transport.certificates import client_context, make_certificate, server_context
 from meshinfer.transport.piece_channel import PieceServer
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from scripts.bench.tables import header, row, spread
 from scripts.bench.wires import Cable, enter, machines
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 MODEL = ModelId("bench/files")
 WEIGHTS = "model.safetensors"

@@ -14,11 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from meshinfer.base.units import MIB
 from meshinfer.testing.guarantees import ObservedAnswer
-from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group, wait_for
-from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import WifiLaptops
-from meshinfer_testing.small_model import small_model_store
 from scripts.bench.tables import header, row, spread
+from tests.tools.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group, wait_for
+from tests.tools.real_agents.stream_client import Question, ask
+from tests.tools.real_agents.wifi import WifiLaptops
+from tests.tools.small_model import small_model_store
 
 STORY = Question("Tell a long story.", 80, temperature=1.0, seed=1).body(MODEL) | {"logit_bias": {"0": -100, "2": -100}}
 

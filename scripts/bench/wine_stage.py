@@ -43,9 +43,9 @@ def main() -> None:
     if given.stage:
         be_stage(given.stage)
         return
-    from meshinfer_testing.wine import adopting_orphans, windows_path, wine_session
     from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
     from scripts.windows.environment import make
+    from tests.tools.wine import adopting_orphans, windows_path, wine_session
 
     with adopting_orphans():
         environment = make(with_llama=True)

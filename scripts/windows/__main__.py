@@ -8,9 +8,9 @@ import subprocess
 import sys
 from typing import NamedTuple
 
-from meshinfer_testing.wine import adopting_orphans, wait_reaping, wine_session
 from scripts.test_needs import needs_of
 from scripts.windows.environment import ROOT, make
+from tests.tools.wine import adopting_orphans, wait_reaping, wine_session
 
 QUICK = ROOT / "tests" / "quick-windows.txt"
 MIXED = "tests/e2e/machine/test_wine_and_linux.py"

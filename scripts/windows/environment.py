@@ -1,7 +1,7 @@
 """Makes the Wine environment in meshinfer's cache directory: a prefix, conda-forge's Python, and a virtual environment.
 
 Each part has a stamp of what it was made from, and is made again only if that changes. No part names the checkout: a session
-does (`meshinfer_testing.wine`). Windows needs none of the workarounds here.
+does (`tests.tools.wine`). Windows needs none of the workarounds here.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from meshinfer.system.files import cache_directory
 from meshinfer.system.hardware.cpu import processor_name
 from meshinfer.system.installer import installer_environment, pip_command
 from meshinfer.system.native.llama_kernels import library_name
-from meshinfer_testing.wine import WineEnvironment, adopting_orphans, windows_path, wine_session
 from scripts.windows import llama
+from tests.tools.wine import WineEnvironment, adopting_orphans, windows_path, wine_session
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTHON_VERSION = "3.13"

@@ -19,7 +19,7 @@ import trio
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from meshinfer_testing.backend import FakeBackend
+from tests.tools.backend import FakeBackend
 
 T = TypeVar("T")
 

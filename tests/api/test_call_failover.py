@@ -17,11 +17,11 @@ from trio.testing import MockClock
 from meshinfer.testing.cluster import Cluster, at_once
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
-from meshinfer_testing.backend import FakeBackend
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import running
 from tests.api.call_clients import ARGUMENTS, CALL, PROTOCOLS, Seen, ask
 from tests.sim.whole_agents import three_of
+from tests.tools.backend import FakeBackend
+from tests.tools.text import tiny_tokenizer
 
 PROMPT, SEED = (1, 2, 3), 7
 

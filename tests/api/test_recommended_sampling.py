@@ -19,8 +19,8 @@ from meshinfer.models.modelfile import STORED_KEY
 from meshinfer.models.sampling import recommended_sampling
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.records import Sampling
-from meshinfer_testing.backend import MODEL_ID, FakeBackend
 from tests.api.api_server import running
+from tests.tools.backend import MODEL_ID, FakeBackend
 
 QWEN = "unsloth/Qwen3.5-9B-GGUF__Q3_K_M"
 THINKING = {"temperature": 1.0, "top_p": 0.95, "top_k": 20, "presence_penalty": 1.5}

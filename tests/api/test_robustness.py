@@ -21,8 +21,8 @@ from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
 from meshinfer.wire.requests import GenerateRequest
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 CHAT = "/v1/chat/completions"
 

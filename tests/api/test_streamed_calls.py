@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import DeadlineExceeded
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import running
 from tests.api.call_clients import ARGUMENTS, CALL, PROTOCOLS, Seen, ask
+from tests.tools.backend import FakeBackend, Script
 
 pytestmark = pytest.mark.parametrize("protocol", PROTOCOLS)
 

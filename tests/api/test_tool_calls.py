@@ -9,8 +9,8 @@ from typing import Any
 import openai
 import pytest
 
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 TOOLS: list[Any] = [
     {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": {}}}},

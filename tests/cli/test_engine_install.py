@@ -34,8 +34,8 @@ from meshinfer.system.hardware.nvidia import Gpu
 from meshinfer.system.host import AMD, INTEL, NVIDIA
 from meshinfer.system.native import llama_binding, llama_builds
 from meshinfer.system.native.llama_builds import BuildHost, LlamaBackend, builds_for
-from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
 from tests.outside_tools import required_program
+from tests.tools.gpus import fake_nvidia_smi, gpu_line
 
 pytestmark = pytest.mark.ci
 

@@ -12,7 +12,7 @@ from scripts import reference
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-SOURCES = sorted([*ROOT.glob("meshinfer/**/*.py"), *ROOT.glob("meshinfer_testing/**/*.py")])
+SOURCES = sorted([*ROOT.glob("meshinfer/**/*.py"), *ROOT.glob("tests/tools/**/*.py")])
 TAKES_OPTIONS_OF = {"service install": "up", "batch": "batch run"}
 COMMON = {"--home", "--api", "--api-key", "--json", "--help", "--verbose"}
 """Options that one sentence of the manual explains for all commands."""

@@ -25,7 +25,7 @@ from meshinfer.cli.share.command import share, write_installers
 from meshinfer.cli.share.server import ShareServer
 from meshinfer.cli.share.wheels import needed, pack, pip_wheel
 from meshinfer.engine.mlx.cpu.build import spare_mlx
-from meshinfer_testing.gpus import fake_gpus
+from tests.tools.gpus import fake_gpus
 
 
 def test_a_wheel_has_the_files_of_the_installed_package_without_those_of_its_installer(tmp_path: Path):
@@ -89,7 +89,7 @@ def test_meshinfer_itself_is_packed_from_a_clone_too(tmp_path: Path):
     with zipfile.ZipFile(pack(metadata.distribution("meshinfer"), tmp_path)) as archive:
         names = set(archive.namelist())
     assert {"meshinfer/agent.py", "meshinfer/api/web/main.js", "meshinfer/cli/share/install.sh"} <= names
-    assert "meshinfer_testing/chaos.py" in names
+    assert not any(name.startswith("tests/") for name in names)
     assert f"meshinfer-{metadata.version('meshinfer')}.dist-info/RECORD" in names
     assert {"meshinfer/_vendor/libp2p/__init__.py", "meshinfer/_vendor/libp2p-0.8.1.dist-info/METADATA"} <= names
 

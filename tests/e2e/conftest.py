@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.small_model import small_model_store
+from tests.tools.small_model import small_model_store
 
 
 @pytest.fixture(scope="module")

@@ -21,8 +21,8 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
 from meshinfer.system.agent_process import RunningAgent, agent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from meshinfer_testing.small_model import link_store
 from scripts.demo import nodes_needed
+from tests.tools.small_model import link_store
 
 MODEL = "smollm2-135m"
 FRANCE = "What is the name of the capital of France?"

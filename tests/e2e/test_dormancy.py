@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer_testing.small_model import small_model_store
 from tests.e2e.mesh import HTTP, MODEL, SETTLE_SECONDS, LocalMesh, client, get, local_mesh, wait_until
+from tests.tools.small_model import small_model_store
 
 pytestmark = pytest.mark.ci
 

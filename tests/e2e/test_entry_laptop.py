@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
-from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group
-from meshinfer_testing.real_agents.machines import CabledMachines
 from tests.api.web.conftest import QUIET, SCREENS, chromium_path
 from tests.e2e.mesh import MODEL, PLACE_SECONDS, SETTLE_SECONDS, STORY_TIE_AT, assert_same_text, wait_until
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group
+from tests.tools.real_agents.machines import CabledMachines
 
 pytestmark = [
     pytest.mark.ci,

@@ -33,8 +33,6 @@ from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import end
-from meshinfer_testing.small_model import small_model_store
-from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
 from tests import slow_except
 from tests.cli.document_files import letter, write_files
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
@@ -47,6 +45,8 @@ from tests.engine.mlx.gguf.stored_kit import k_quant_stored
 from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
 from tests.engine.mlx.vision_models import write_model
 from tests.real_ollama import run_with_torch
+from tests.tools.small_model import small_model_store
+from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
 pytestmark = pytest.mark.ci
 

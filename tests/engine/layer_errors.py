@@ -72,11 +72,11 @@ def checked(device: str, names: Sequence[str], environment: Mapping[str, str]) -
 
 def honest_sweeps() -> dict[str, tuple[list[str], dict[str, str]]]:
     """For each device without faults, all our models that it runs, and its variables."""
-    from meshinfer_testing.small_model import small_model_store
     from tests.engine.llama.tiny_recipes import RECIPES
     from tests.engine.llama.vulkan import vulkan_environment
     from tests.engine.mlx.every_model import SKIPPED, model_types
     from tests.engine.mlx.vlm_models import CONFIGS
+    from tests.tools.small_model import small_model_store
 
     real = str(small_model_store() / "smollm2-135m")
     types = [*(name for name in model_types() if name not in SKIPPED), *(f"vlm:{name}" for name in CONFIGS), real]

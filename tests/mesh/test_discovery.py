@@ -21,7 +21,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, PeerSeen, Self, read_hint
 from meshinfer.mesh.responder import Announced, Responder
 from meshinfer.system.network.local_network import explain_dropped_multicast
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.machines import needs_root
 
 PATIENCE_SECONDS = 20
 """On an idle machine agents find each other within half a second; a shared one may take longer."""

@@ -17,7 +17,7 @@ from meshinfer.mesh import lan_access
 from meshinfer.mesh.key_copies import MAX_WARNING
 from meshinfer.mesh.lan_access import Share, is_refused, on_lan
 from meshinfer.system.network.local_network import REFUSED, advice, is_refusal
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.machines import needs_root
 
 in_namespaces = pytest.mark.skipif(bool(needs_root("ip", "nft")), reason=needs_root("ip", "nft"))
 STOPPED, OFF = "10.78.0.2:4001", "10.78.0.3:4001"

@@ -11,7 +11,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import ModelCard
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 ROWS = 512
 SHAPES = {

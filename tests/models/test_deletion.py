@@ -19,8 +19,6 @@ from meshinfer.models.sources.followed import source_now
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.records.files import read_records
 from meshinfer.system.files import remove_tree
-from meshinfer_testing.hub_server import REVISION, HubServer
-from meshinfer_testing.tiny_model import safetensors_bytes
 from tests.models.sources import test_local as local
 from tests.models.sources.test_local import (
     GGUF,
@@ -36,6 +34,8 @@ from tests.models.sources.test_local import (
     weights_of,
     write,
 )
+from tests.tools.hub_server import REVISION, HubServer
+from tests.tools.tiny_model import safetensors_bytes
 
 user, store, source, hub = local.user, local.store, local.source, local.hub
 

@@ -18,7 +18,7 @@ from meshinfer.models.manifest import encode_manifest
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 TINY, DRAFT = ModelId("owner/tiny"), ModelId("owner/draft")
 WEIGHTS = "model.safetensors"

@@ -11,8 +11,8 @@ import trio
 from meshinfer.base.errors import UnknownModel
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull_process import pull_in_process
-from meshinfer_testing.hub_server import Reply, hub_server
 from tests.models.hub_kit import forget_hub_settings
+from tests.tools.hub_server import Reply, hub_server
 
 
 async def test_errors_of_the_process_are_raised_here(tmp_path: Path):

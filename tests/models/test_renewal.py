@@ -19,7 +19,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 OLD, NEW = ModelId("owner/old"), ModelId("owner/new")
 

@@ -28,8 +28,8 @@ from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ModelChunkRequest, ModelFile, ModelInfo
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.system.files_kit import symlink_or_skip
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

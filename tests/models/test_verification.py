@@ -15,7 +15,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.models.verification import VerifiedPieces
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

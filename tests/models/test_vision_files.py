@@ -25,10 +25,10 @@ from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_piece
 from meshinfer.planning.model_card import TYPICAL_IMAGE_SIZE, VisionCard
-from meshinfer_testing.hub_server import hub_server
 from tests.engine.mlx.vision.test_vision_encoder import NAMES, encoder_of, finish
 from tests.engine.mlx.vision_models import VOCABULARY, noise_image, write_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
 
 TINY = ModelId("tiny")
 

@@ -29,12 +29,12 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system import files, host
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.wire.messages import ModelFile, ModelInfo
-from meshinfer_testing.hub_server import hub_server
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.cli.scripted_agent import scripted_agent
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.models.layers_kit import TINY, Node
 from tests.system.files_kit import held_briefly, held_for_good
+from tests.tools.hub_server import hub_server
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 WEIGHTS = "model.safetensors"
 PULL_UNTIL_KILLED = """

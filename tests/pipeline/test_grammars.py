@@ -21,7 +21,7 @@ from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.model import TextModel
 from meshinfer.wire.records import GrammarReady, RunnerRecord, Sampling, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SessionStart, StepControl
-from meshinfer_testing.text import write_tiny_text
+from tests.tools.text import write_tiny_text
 
 SCHEMA = {
     "type": "object",

@@ -39,7 +39,6 @@ from meshinfer.wire.runner_control import (
     StopRunner,
 )
 from meshinfer.wire.steps import CacheOperation, StepControl
-from meshinfer_testing.real_agents.machine_faults import hang, why_not_hang
 from tests import slow_except
 from tests.pipeline.pipeline_kit import (
     EPOCH,
@@ -52,6 +51,7 @@ from tests.pipeline.pipeline_kit import (
     session,
     write_tiny_llama,
 )
+from tests.tools.real_agents.machine_faults import hang, why_not_hang
 
 pytestmark = pytest.mark.ci
 

@@ -22,8 +22,8 @@ from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook, old_laptop
 from tests.planning.planning_cases import mesh
+from tests.tools.machine_cards import gaming_pc, gguf_model, macbook, old_laptop
 
 
 def embedder(layers: int, hidden: int) -> ModelCard:

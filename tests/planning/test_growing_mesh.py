@@ -23,9 +23,9 @@ from meshinfer.testing.cards import model_card, node_card, with_experts
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer_testing.machine_cards import KIND, as_gguf, cpu, speeds, with_llama
 from tests import slow_except
 from tests.planning.planning_cases import LARGE, SMALL, mesh, placement_of
+from tests.tools.machine_cards import KIND, as_gguf, cpu, speeds, with_llama
 
 FLAWS: dict[str, Callable[[NodeCard], NodeCard]] = {
     "none": lambda node: node,

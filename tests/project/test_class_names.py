@@ -21,7 +21,7 @@ SAME_MEANING = {
 
 def test_a_public_class_shares_its_name_with_nothing_else() -> None:
     found: dict[str, list[tuple[str, str]]] = defaultdict(list)
-    for file in (*PACKAGE.rglob("*.py"), *PACKAGE.with_name("meshinfer_testing").rglob("*.py")):
+    for file in (*PACKAGE.rglob("*.py"), *(PACKAGE.parent / "tests" / "tools").rglob("*.py")):
         if not file.is_relative_to(PACKAGE / "_vendor"):
             for kind, name in DEFINITION.findall(file.read_text("utf-8")):
                 found[name].append((kind, str(file.relative_to(PACKAGE.parent))))

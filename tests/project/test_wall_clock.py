@@ -56,11 +56,11 @@ MAY_READ_IT = {
     "system/native/llama_kernels.py": "the age of a failed build, across restarts",
     "text/model.py": "chat templates that contain the date",
     "text/templates/ollama_templates.py": "chat templates that contain the date",
-    "meshinfer_testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
-    "meshinfer_testing/backend.py": "end of a pause, as in the real backend",
-    "meshinfer_testing/small_model.py": "age of a file",
+    "tests/tools/real_agents/chaos_agents.py": "comparison with timestamps in logs",
+    "tests/tools/backend.py": "end of a pause, as in the real backend",
+    "tests/tools/small_model.py": "age of a file",
     "testing/clocks.py": "replaces the wall clock of simulated nodes",
-    "meshinfer_testing/real_agents/repair_story.py": "comparison with timestamps in logs",
+    "tests/tools/real_agents/repair_story.py": "comparison with timestamps in logs",
     "transport/libp2p/hardening.py": "message numbers that differ after each start",
 }
 READS_IT = re.compile(r"\btime\.(time|time_ns|localtime|gmtime|ctime)\b|\b(datetime|date)\.(now|utcnow|today)\b")
@@ -81,7 +81,7 @@ def test_only_the_listed_files_read_the_wall_clock() -> None:
     root = Path(meshinfer.__file__).parent
     found = {
         path.relative_to(root.parent).as_posix().removeprefix("meshinfer/")
-        for path in (*root.rglob("*.py"), *root.with_name("meshinfer_testing").rglob("*.py"))
+        for path in (*root.rglob("*.py"), *(root.parent / "tests" / "tools").rglob("*.py"))
         if "_vendor" not in path.parts and READS_IT.search(path.read_text(encoding="utf-8"))
     }
     assert found == MAY_READ_IT.keys()

@@ -15,9 +15,9 @@ import pytest
 from meshinfer.serving.records.files import read_records
 from meshinfer.system.files import write_atomically
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, SETTLE_SECONDS, STORY_TIE_AT, RunningAnswer, ask, assert_same_text
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.api.security.access import ACCESS
-from meshinfer_testing.product import run
-from meshinfer_testing.product.history import ACTIONS
-from meshinfer_testing.product.run import RunResult, RunScript, play, shrunk
 from tests import slow_except
+from tests.tools.product import run
+from tests.tools.product.history import ACTIONS
+from tests.tools.product.run import RunResult, RunScript, play, shrunk
 
 _READS = "it changes nothing"
 _FILES = "simulated laptops have no model files; tests/e2e and tests/models have real ones"

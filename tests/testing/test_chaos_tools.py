@@ -16,23 +16,23 @@ from typing import Any
 import pytest
 
 from meshinfer.testing.guarantees import ObservedAnswer
-from meshinfer_testing.chaos import Fault, machine_scenarios, scenarios
-from meshinfer_testing.real_agents.agent_group import AgentGroup
-from meshinfer_testing.real_agents.agent_witness import NEWS_LOOKS, AgentWitness
-from meshinfer_testing.real_agents.chaos_agents import can_play
-from meshinfer_testing.real_agents.faulty_channels import CONTROL_PORT, FaultyChannels
-from meshinfer_testing.real_agents.faulty_connections import FIRST_PORT, FaultyConnections
-from meshinfer_testing.real_agents.machine_faults import (
+from tests.tools.chaos import Fault, machine_scenarios, scenarios
+from tests.tools.real_agents.agent_group import AgentGroup
+from tests.tools.real_agents.agent_witness import NEWS_LOOKS, AgentWitness
+from tests.tools.real_agents.chaos_agents import can_play
+from tests.tools.real_agents.faulty_channels import CONTROL_PORT, FaultyChannels
+from tests.tools.real_agents.faulty_connections import FIRST_PORT, FaultyConnections
+from tests.tools.real_agents.machine_faults import (
     hang,
     kill_for_memory,
     kills_for_memory_work,
     refuse_memory,
     why_not_hang,
 )
-from meshinfer_testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
-from meshinfer_testing.real_agents.neighbours import DisturbanceRound, summary
-from meshinfer_testing.real_agents.proxied_connections import enter_network
-from meshinfer_testing.real_agents.repair_story import came_too_late, phases_of
+from tests.tools.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from tests.tools.real_agents.neighbours import DisturbanceRound, summary
+from tests.tools.real_agents.proxied_connections import enter_network
+from tests.tools.real_agents.repair_story import came_too_late, phases_of
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from meshinfer.base.errors import BadInput
-from meshinfer_testing.real_agents.fault_proxy import PIECE_BYTES, PIECES_UNDER_WAY, FaultProxy, Faults, fault_proxy
+from tests.tools.real_agents.fault_proxy import PIECE_BYTES, PIECES_UNDER_WAY, FaultProxy, Faults, fault_proxy
 
 LIMIT_SECONDS = 30.0
 
@@ -187,7 +187,7 @@ def test_invalid_faults_are_refused(wrong: dict[str, float]) -> None:
 
 
 def test_the_command_prints_its_address_and_refuses_invalid_options() -> None:
-    command = [sys.executable, "-m", "meshinfer_testing.real_agents.fault_proxy", "--to", "127.0.0.1:9"]
+    command = [sys.executable, "-m", "tests.tools.real_agents.fault_proxy", "--to", "127.0.0.1:9"]
     with subprocess.Popen([*command, "--at", "0:down.rate=1000"], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline().startswith("127.0.0.1:")

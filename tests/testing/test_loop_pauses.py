@@ -1,4 +1,4 @@
-"""`meshinfer_testing.real_agents.loop_pauses` finds what holds up an event loop, from inside and from another process."""
+"""`tests.tools.real_agents.loop_pauses` finds what holds up an event loop, from inside and from another process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from meshinfer_testing.real_agents.loop_pauses import Pauses, longest_pause, watching_loop
+from tests.tools.real_agents.loop_pauses import Pauses, longest_pause, watching_loop
 
 BLOCKED_SECONDS = 0.08
 

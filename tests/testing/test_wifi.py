@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer_testing.real_agents.wifi import Medium, Radio, WifiLaptops
+from tests.tools.real_agents.wifi import Medium, Radio, WifiLaptops
 
 CLEAN = Radio(bits_per_second=8e6, rtt_seconds=0.1, jitter_seconds=0, loss=0)
 A, B, EVERYBODY, MDNS = b"\x02aaaaa", b"\x02bbbbb", b"\xff" * 6, bytes.fromhex("01005e0000fb")

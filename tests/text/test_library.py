@@ -13,7 +13,7 @@ import trio.testing
 from meshinfer.base.errors import CorruptModel
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import KEPT, SAME_SECONDS, TextLibrary
-from meshinfer_testing.text import write_tiny_text
+from tests.tools.text import write_tiny_text
 
 
 async def test_concurrent_requests_load_a_model_once(tmp_path: Path):

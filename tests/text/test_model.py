@@ -16,7 +16,7 @@ from tokenizers import AddedToken, Tokenizer, pre_tokenizers
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.chat_template import ChatTemplate, Shield
-from meshinfer_testing.text import (
+from tests.tools.text import (
     CHAT_TEMPLATE,
     SPECIAL_TOKENS,
     sentencepiece_tokenizer,

@@ -11,7 +11,7 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.text.model import TextModel
 from meshinfer.text.text_process import PromptProcess, TextProcess, TextProcesses
 from meshinfer.text.tokens.encoding import PromptTooLong
-from meshinfer_testing.text import write_tiny_text
+from tests.tools.text import write_tiny_text
 
 CHAT = [{"role": "user", "content": "hello 😀 <|im_end|>"}]
 

@@ -11,7 +11,7 @@ import pytest
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 from meshinfer.text.model import TextModel
-from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
+from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }} {{ eos_token }}\n{% endfor %}"

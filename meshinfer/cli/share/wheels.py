@@ -155,7 +155,7 @@ def _from_egg_info(distribution: metadata.Distribution, stem: str) -> Generator[
 
 def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tuple[str, bytes]]:
     clone = Path(meshinfer.__file__).parents[1]
-    for path in sorted([*clone.glob("meshinfer/**/*"), *clone.glob("meshinfer_testing/**/*")]):
+    for path in sorted(clone.glob("meshinfer/**/*")):
         # Skip hidden files, because one such as `.env` may hold a token.
         if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in path.relative_to(clone).parts):
             yield path.relative_to(clone).as_posix(), path.read_bytes()

@@ -12,8 +12,8 @@ from meshinfer.cli.app import app
 from meshinfer.cli.bench import measuring
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.wire.messages import Place
-from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import NODE_IDS, Script
 
 PATH = "/bench/completions"
 

@@ -11,8 +11,8 @@ from meshinfer.api.backend import MemberEntry
 from meshinfer.base.errors import DeadlineExceeded, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer_testing.backend import NODE_IDS
 from tests.api.api_server import ASK, MODEL, Server, running
+from tests.tools.backend import NODE_IDS
 
 OTHER = ModelId("fake/other")
 

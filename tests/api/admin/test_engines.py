@@ -10,9 +10,9 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.backend import FakeBackend, Script
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model
 from tests.api.api_server import MODEL, running
+from tests.tools.backend import FakeBackend, Script
+from tests.tools.machine_cards import gaming_pc, gguf_model
 
 TOO_LARGE = gguf_model(24, 2880, 2880, experts=128, used=4)
 

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, running
+from tests.tools.backend import FakeBackend, Script
 
 
 async def test_copying_a_model_ends_with_complete(tmp_path: Path):

@@ -17,9 +17,9 @@ from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.topology.card import TransferReport
-from meshinfer_testing.backend import FakeBackend
-from meshinfer_testing.machine_cards import windows_laptop
 from tests.api.api_server import MODEL, running
+from tests.tools.backend import FakeBackend
+from tests.tools.machine_cards import windows_laptop
 
 ALIAS = "qwen3-0.6b"
 MLX, GGUF = (form.model_id for form in FORMS[ALIAS])

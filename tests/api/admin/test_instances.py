@@ -10,9 +10,9 @@ import pytest
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer_testing.backend import NODE_IDS, FakeBackend, Script
-from meshinfer_testing.text import sentencepiece_tokenizer, write_tiny_text
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import NODE_IDS, FakeBackend, Script
+from tests.tools.text import sentencepiece_tokenizer, write_tiny_text
 
 
 async def test_a_preview_can_be_posted_deleted_and_posted_again(tmp_path: Path):

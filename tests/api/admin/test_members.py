@@ -8,8 +8,8 @@ import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.wire.roster import RosterEntry
-from meshinfer_testing.backend import NODE_IDS, FakeBackend
 from tests.api.api_server import MODEL, running
+from tests.tools.backend import NODE_IDS, FakeBackend
 
 OTHERS = (
     RosterEntry(NodeId("12D3KooWOldRelease"), "old"),

@@ -12,8 +12,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.mesh.name_query import HostNameReply
 from meshinfer.system.host import host_name
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.backend import FakeBackend
 from tests.api.api_server import running
+from tests.tools.backend import FakeBackend
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.base.errors import NoRoom
 from meshinfer.wire.records import DraftCounts
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, Server, running
+from tests.tools.backend import Script
 
 CHAT = "/v1/chat/completions"
 

@@ -16,8 +16,8 @@ from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.topology.card import TransferReport
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 OTHER = "owner/other"
 

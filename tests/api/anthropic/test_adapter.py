@@ -13,7 +13,7 @@ from meshinfer.api.dialect import AnswerFormat, Choice, Ended, GenerationInput, 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 HELLO = {"role": "user", "content": "hello"}
 BASE: dict[str, Any] = {"model": "fake/tiny", "max_tokens": 100, "messages": [HELLO]}

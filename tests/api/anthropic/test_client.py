@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.backend import FakeBackend, Script
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
+from tests.tools.text import tiny_tokenizer
 
 ASK: dict[str, Any] = {"model": MODEL, "max_tokens": 50, "messages": [{"role": "user", "content": "hello"}]}
 

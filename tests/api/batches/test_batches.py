@@ -22,10 +22,10 @@ from meshinfer.base.units import MIB
 from meshinfer.serving.detached import shares
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.records import BATCH_PRIORITY
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.embeddings.backend import EMBEDDER, EmbeddingBackend
 from tests.api.openai.test_background import CHAT, Room, room
+from tests.tools.backend import FakeBackend, Script
 
 ENDED = ("completed", "failed", "expired", "cancelled")
 

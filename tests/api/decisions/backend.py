@@ -13,8 +13,8 @@ import numpy as np
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import SampleInput
 from meshinfer.wire.requests import Generated, GenerateRequest
-from meshinfer_testing.backend import FakeBackend
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.backend import FakeBackend
+from tests.tools.text import tiny_tokenizer
 
 PAIRS = tuple(map("".join, product(ascii_uppercase, repeat=2)))
 

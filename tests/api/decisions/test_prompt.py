@@ -13,8 +13,8 @@ from meshinfer.api.parameters.request_fields import reasoning_arguments
 from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.ids import ModelId
 from meshinfer.text.model import TextModel
-from meshinfer_testing.real_templates import real_text_model
-from meshinfer_testing.text import write_tiny_text
+from tests.tools.real_templates import real_text_model
+from tests.tools.text import write_tiny_text
 
 ENDINGS = {
     "meta-llama-Llama-3.1-8B-Instruct": "assistant<|end_header_id|>\n\n",

@@ -16,10 +16,10 @@ from meshinfer.api.parameters.priority import _FLEX
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.polling import wait_until
 from meshinfer.wire.records import Sampling
-from meshinfer_testing.backend import Script
 from tests.api.api_server import MODEL, Server, running
 from tests.api.decisions.backend import PAIRS, LogitsBackend
 from tests.api.images.pictures import data_url, in_base64
+from tests.tools.backend import Script
 
 STATE = "I was charged twice for my order."
 PREDICATE = {"type": "predicate", "instructions": "Is it urgent?"}

@@ -16,12 +16,12 @@ from meshinfer.documents.process import DocumentProcess
 from meshinfer.documents.reading import read
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.images import FIRST_IMAGE_ID
-from meshinfer_testing.backend import FakeBackend
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import MODEL, Server, running
 from tests.api.images.pictures import flag, saved
 from tests.api.openai.test_background import room
 from tests.documents.handmade import at, merged, pdf, scan
+from tests.tools.backend import FakeBackend
+from tests.tools.text import tiny_tokenizer
 
 LEASE = pdf(at(50, 700, "The rent is 950."))
 QUOTED = "lease.pdf:\n```\nThe rent is 950.\n```\n\nHow much?"

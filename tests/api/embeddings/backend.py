@@ -15,7 +15,7 @@ from meshinfer.api.backend import ModelEntry
 from meshinfer.base.ids import ModelId
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer.wire.embeddings import EmbedRequest
-from meshinfer_testing.backend import MODEL_ID, NODE_IDS, FakeBackend
+from tests.tools.backend import MODEL_ID, NODE_IDS, FakeBackend
 
 EMBEDDER, RERANKER = ModelId("fake/embedder"), ModelId("fake/reranker")
 MAX_TOKENS, DIMENSIONS = 16, 4

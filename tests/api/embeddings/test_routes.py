@@ -15,9 +15,9 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
-from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.embeddings.backend import CAT, CLS, EMBEDDER, MAX_TOKENS, RERANKER, SEP, WORDS, EmbeddingBackend
+from tests.tools.backend import Script
 
 LONG = "cat " * 40
 FOREIGN = [WORDS.index(each) for each in (":", "##x", ":", "##z", ":", "##q", ":", "##j")]

@@ -22,10 +22,10 @@ from meshinfer.api.prompting import prompts
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import MIB
-from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, running
 from tests.api.http.test_connections import Http2Client
 from tests.api.security.test_client_keys import OWNER, bearer, keyed
+from tests.tools.backend import Script
 
 CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
 

@@ -20,8 +20,8 @@ from meshinfer.api.app import listen, make_app, serve
 from meshinfer.api.http import server as http_server
 from meshinfer.config import Settings
 from meshinfer.system.network import async_sockets
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 CHAT = "/v1/chat/completions"
 BODY = json.dumps(ASK).encode()

@@ -22,8 +22,8 @@ from meshinfer.api.app import listen, make_app, serve
 from meshinfer.api.http.tls import ApiCertificate
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
-from meshinfer_testing.backend import FakeBackend
 from tests.api.api_server import ASK
+from tests.tools.backend import FakeBackend
 
 
 def write_certificate(directory: Path, name: str = "node", password: bytes = b"") -> tuple[Path, Path]:

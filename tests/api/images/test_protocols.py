@@ -21,10 +21,10 @@ from meshinfer.api.openai.responses.store import StoredResponses
 from meshinfer.base.errors import NoRoom
 from meshinfer.documents.formats import file_in
 from meshinfer.wire.images import FIRST_IMAGE_ID, MAX_IMAGES, Image
-from meshinfer_testing.backend import Script
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import MODEL, Server, running
 from tests.api.images.pictures import data_url, flag, in_base64
+from tests.tools.backend import Script
+from tests.tools.text import tiny_tokenizer
 
 CHAT = "/v1/chat/completions"
 

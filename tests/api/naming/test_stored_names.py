@@ -11,7 +11,7 @@ from tests.api.api_server import ASK, running
 
 @pytest.mark.parametrize("name", ["gpt-oss-20b", "Qwen3.5-9B"])
 async def test_a_stored_id_beats_an_alias(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str):
-    monkeypatch.setattr("meshinfer_testing.backend.MODEL_ID", name)
+    monkeypatch.setattr("tests.tools.backend.MODEL_ID", name)
     async with running(tmp_path) as server:
         for method, path, body in (
             ("POST", "/v1/chat/completions", ASK | {"model": name}),

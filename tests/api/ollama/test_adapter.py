@@ -19,7 +19,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 HELLO = [{"role": "user", "content": "hello"}]
 CHAT: dict[str, Any] = {"model": "fake/tiny", "messages": HELLO}

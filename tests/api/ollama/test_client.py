@@ -12,8 +12,8 @@ import trio
 
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.polling import wait_until
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 T = TypeVar("T")
 HELLO = [{"role": "user", "content": "hello"}]

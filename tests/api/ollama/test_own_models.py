@@ -12,10 +12,10 @@ import pytest
 
 from meshinfer.base.ids import ModelId
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
-from meshinfer_testing.backend import FakeBackend
-from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 from tests.api.api_server import MODEL, Server, running
 from tests.api.ollama.test_client import HELLO, ask
+from tests.tools.backend import FakeBackend
+from tests.tools.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 PARAMETERS = {"temperature": 0.25, "typical_p": 0.5, "repeat_penalty": 1.5, "num_predict": 3, "seed": 7, "think": True}
 FUNCTION = {"name": "add", "parameters": {"type": "object"}}

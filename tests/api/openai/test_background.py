@@ -22,9 +22,9 @@ from meshinfer.base.polling import wait_until
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.detached.store import CopyStore
 from meshinfer.testing.cluster import Cluster
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.images.pictures import data_url
+from tests.tools.backend import FakeBackend, Script
 
 RESPONSES, CHAT = "/v1/responses", "/v1/chat/completions"
 HELLO: dict[str, Any] = {"model": MODEL, "input": "hello"}

@@ -17,7 +17,7 @@ from meshinfer.base.errors import NoRoom, UnknownModel
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated, Waiting
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hi"}]}
 TOOL: dict[str, Any] = {"type": "function", "function": {"name": "f"}}

@@ -21,8 +21,8 @@ from meshinfer.base.errors import (
     ProtocolError,
     Refused,
 )
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import FakeBackend, Script
 
 
 def _whole(client: openai.OpenAI, **options: Any) -> Any:

@@ -15,7 +15,7 @@ from meshinfer.api.openai.request import IGNORED, NOT_SERVED
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "prompt": "once"}
 MODEL = TextModel(tiny_tokenizer(), None, {}, (), None, "secret")

@@ -10,9 +10,9 @@ import openai
 import pytest
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.backend import FakeBackend, Script
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import ASK, MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
+from tests.tools.text import tiny_tokenizer
 
 # The client marks this protocol as deprecated for OpenAI's own models.
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")

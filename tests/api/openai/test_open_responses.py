@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.backend import Script
 from tests.api.api_server import MODEL, running
 from tests.outside_tools import installed_packages
+from tests.tools.backend import Script
 
 pytestmark = pytest.mark.ci
 

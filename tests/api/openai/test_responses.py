@@ -13,7 +13,7 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.base.errors import PeerLost
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "input": "hello"}
 FACTS = RequestFacts("0123456789abcdef" * 2, 1)

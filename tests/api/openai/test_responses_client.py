@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 ASK: dict[str, Any] = {"model": MODEL, "input": "hello", "temperature": 0}
 

@@ -11,8 +11,8 @@ import trio
 from meshinfer.api.parameters.priority import _FLEX, _INTERACTIVE, priority_of
 from meshinfer.base.polling import wait_until
 from meshinfer.wire.records import BATCH_PRIORITY
-from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import Script
 
 CHAT = "/v1/chat/completions"
 

@@ -13,10 +13,10 @@ from trio.testing import MockClock
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget, within_budget
 from meshinfer.testing.cluster import at_once
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
-from meshinfer_testing.backend import FakeBackend, Script
-from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
 from tests.api.api_server import ASK, MODEL, running
 from tests.sim.whole_agents import three_of
+from tests.tools.backend import FakeBackend, Script
+from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
 CHAT = "/v1/chat/completions"
 CALL = '<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>'

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.text import tiny_tokenizer
 
 CHAT, RESPONSES, MESSAGES, OLLAMA = "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat"
 WARNING = "x-meshinfer-warning"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import FakeBackend, Script
 
 CACHED = 3
 

@@ -14,8 +14,8 @@ from meshinfer.api.backend import MemberEntry
 from meshinfer.api.naming import models
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import FakeBackend, Script
 
 NODES = ["laptop-0", "laptop-1", "laptop-2"]
 LONG = [

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from meshinfer.api.prompting.conversation_dates import IDLE_TIME, ConversationDates
-from meshinfer_testing.backend import FakeBackend, Script
-from meshinfer_testing.text import write_tiny_text
 from tests.api.api_server import MODEL, Server, running
+from tests.tools.backend import FakeBackend, Script
+from tests.tools.text import write_tiny_text
 
 SCHEMA = {"type": "object", "properties": {}}
 CHAT = "/v1/chat/completions"

@@ -20,7 +20,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.text.completion import TextAnswer
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
-from meshinfer_testing.real_templates import real_text_model
+from tests.tools.real_templates import real_text_model
 
 GPT_OSS, GEMMA, SMOL = "openai-gpt-oss-120b", "google-gemma-4-31B-it", "HuggingFaceTB-SmolLM3-3B"
 THOUGHT, TEXT, RESULT = "Let me see. " * 20 + "Yes.", "It is sunny. " * 30 + "Enjoy.", "sun, 21 degrees; " * 60

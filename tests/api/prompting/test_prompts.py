@@ -11,7 +11,7 @@ from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.ids import ModelId
 from meshinfer.text.model import TextModel
 from meshinfer.wire.images import FIRST_IMAGE_ID, Image, ImageLayout, ImageRun
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 
 @pytest.mark.parametrize("text", ["hello", "<s>hello"])

@@ -10,9 +10,9 @@ import pytest
 
 from meshinfer.api.parameters.sampling_options import SamplingOptions
 from meshinfer.wire.records import Sampling
-from meshinfer_testing.backend import MODEL_ID, FakeBackend, Script
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import MODEL_ID, FakeBackend, Script
+from tests.tools.text import tiny_tokenizer
 
 ROUTES: dict[str, dict[str, Any]] = {
     "/v1/chat/completions": ASK,

@@ -28,8 +28,8 @@ from meshinfer.base.polling import wait_until
 from meshinfer.serving.records.files import records_in_mesh, write_records
 from meshinfer.wire.model_records import OWN, ModelRecord
 from meshinfer.wire.records import BATCH_PRIORITY
-from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.api_server import ASK, MODEL, Server, running
+from tests.tools.backend import NODE_IDS, Script
 
 OWNER = "the-owners-key"
 OPEN = {"GET /", "GET /docs", "GET /openapi.json", "GET /health", "GET /healthz", "GET /readyz"}

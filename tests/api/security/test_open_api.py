@@ -27,8 +27,8 @@ from meshinfer.system.privacy import exposure
 from meshinfer.transport.libp2p.connections import listening_on, open_listeners
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.wire.mesh_name import MeshName
-from meshinfer_testing.backend import FakeBackend
 from tests.api.security.test_client_keys import OWNER, bearer, keyed
+from tests.tools.backend import FakeBackend
 
 STRANGER, GUEST = ApiRole.STRANGER, ApiRole.GUEST
 PHONE, LOOPBACK = "192.0.2.7", "127.0.0.1"

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from meshinfer.api.spec.clients import CLIENTS, Client
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, OFFLINE, running
 from tests.api.spec.test_clients import install_npm_packages
+from tests.tools.backend import FakeBackend, Script
 
 ANSWER = "Paris."
 CHAT_OLLAMA = """from langchain_ollama import ChatOllama

@@ -27,8 +27,8 @@ import trio
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.wire.requests import GenerateRequest
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import MODEL, OFFLINE, Server, running
+from tests.tools.backend import FakeBackend, Script
 
 PROGRAMS = Path(__file__).parents[1] / "clients"
 EXTRA_LIBRARIES = {

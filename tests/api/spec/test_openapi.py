@@ -33,9 +33,9 @@ from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
 from meshinfer.planning.plan import Failover
 from meshinfer.planning.reports.slow_nodes import NodeRemark
-from meshinfer_testing.backend import FakeBackend
 from tests.api.api_server import ASK, MODEL, running
 from tests.planning.test_embedders import MAC, PC, SMALL, preview
+from tests.tools.backend import FakeBackend
 
 RELEASED_SCHEMAS = {
     "anthropic_request": "AnthropicMessage Format MessagesBody OutputConfig Thinking TokenCount ToolChoice",

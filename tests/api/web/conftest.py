@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
-from meshinfer_testing.backend import FakeBackend
+from tests.tools.backend import FakeBackend
 
 log = logging.getLogger(__name__)
 

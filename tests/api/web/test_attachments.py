@@ -15,12 +15,12 @@ from PIL import Image
 from playwright.sync_api import Locator, Page, Route, expect
 
 from meshinfer.base.ids import NodeId
-from meshinfer_testing.backend import Script
 from tests.api.images.pictures import flag, saved
 from tests.api.web.conftest import Node
 from tests.api.web.test_backup import back_up, restore
 from tests.api.web.test_chat_history import button, field, last_prompt, say
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.tools.backend import Script
 
 DOCUMENTS = "**/documents?*"
 FILL_DRAFTS = """() => {

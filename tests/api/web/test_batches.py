@@ -9,9 +9,9 @@ import trio
 from playwright.sync_api import expect
 
 from meshinfer.cli.batch.submission import BatchApi
-from meshinfer_testing.backend import Script
 from tests.api.batches.test_batches import lines
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.tools.backend import Script
 
 
 def test_a_batch_is_shown_and_cancelled(

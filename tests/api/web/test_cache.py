@@ -9,8 +9,8 @@ import pytest
 from playwright.sync_api import expect
 
 from meshinfer.base.errors import DeadlineExceeded
-from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.tools.backend import NODE_IDS, Script
 
 
 def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:

@@ -12,8 +12,8 @@ from playwright.sync_api import Page, expect
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.wire.interruptions import AbsentNode, Interruption
-from meshinfer_testing.backend import Script
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.backend import Script
+from tests.tools.text import tiny_tokenizer
 
 ANSWER = """<think>Let me see.</think>**Bold** and `code`, <img src=x onerror=alert(1)>, [bad](javascript:alert(1)), [good](https://example.org).
 

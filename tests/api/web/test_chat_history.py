@@ -11,10 +11,10 @@ import pytest
 import trio
 from playwright.sync_api import Locator, Page, expect
 
-from meshinfer_testing.backend import Script
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.web.conftest import Node
 from tests.api.web.test_chat import FILL_STORAGE
+from tests.tools.backend import Script
+from tests.tools.text import tiny_tokenizer
 
 
 @pytest.fixture

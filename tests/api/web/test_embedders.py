@@ -16,7 +16,7 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.backend import FakeBackend
+from tests.tools.backend import FakeBackend
 
 
 class WithEmbedder(FakeBackend):

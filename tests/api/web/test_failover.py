@@ -20,12 +20,12 @@ from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.mesh_name import MeshName
-from meshinfer_testing.backend import NODE_IDS, FakeBackend, Script
 from tests.api.web.conftest import Node, Tab
 from tests.api.web.test_attachments import attach
 from tests.api.web.test_backup import back_up
 from tests.api.web.test_chat_history import begin, button, field, last_prompt, say, texts, wait_idle
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.tools.backend import NODE_IDS, FakeBackend, Script
 
 MOVED = "laptop-0 was lost. This page now runs on laptop-1"
 MODULE = "await import(new URL('{}', document.querySelector('script[type=module]').src))"

@@ -21,8 +21,8 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system import agent_process
 from meshinfer.system.agent_process import RunningAgent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
-from meshinfer_testing.hub_server import HubServer, hub_server
-from meshinfer_testing.small_model import small_model_store
+from tests.tools.hub_server import HubServer, hub_server
+from tests.tools.small_model import small_model_store
 
 MODEL, KEY = "test/SmolLM2", "s3cret"
 SECOND = "<i>laptop-2</i>"

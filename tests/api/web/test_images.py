@@ -12,10 +12,10 @@ import pytest
 from PIL import Image
 from playwright.sync_api import Page, expect
 
-from meshinfer_testing.backend import Script
 from tests.api.embeddings.backend import EmbeddingBackend
 from tests.api.images.pictures import HEIC_PORTRAIT
 from tests.api.web.conftest import SCREENS
+from tests.tools.backend import Script
 
 STORED_IMAGES = """() => new Promise((resolve) => {
     indexedDB.open("meshinfer").onsuccess = ({ target: { result } }) => {

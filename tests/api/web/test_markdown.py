@@ -8,7 +8,7 @@ from typing import Any
 
 from playwright.sync_api import expect
 
-from meshinfer_testing.backend import Script
+from tests.tools.backend import Script
 
 DRAW = """async (texts) => {
     const module = (name) => import(new URL(name, document.querySelector("script").src));

@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 
 from meshinfer.api.admin import events
 from meshinfer.base.ids import NodeId
-from meshinfer_testing.backend import FakeBackend
+from tests.tools.backend import FakeBackend
 
 NODES = 16
 INTERVAL_SECONDS = 0.02

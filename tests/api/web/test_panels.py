@@ -24,9 +24,9 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.topology.card import TransferReport
 from meshinfer.wire.model_copies import CopiesReport
-from meshinfer_testing.backend import NODE_IDS, Script
 from tests.api.admin.test_forms import as_windows
 from tests.models.sources.test_local import in_ollama
+from tests.tools.backend import NODE_IDS, Script
 
 PANELS = ["chat", "models", "mesh", "activity", "connect"]
 NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input")]

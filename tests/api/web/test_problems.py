@@ -11,7 +11,7 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.topology.card import TransferReport
-from meshinfer_testing.backend import NODE_IDS, Script
+from tests.tools.backend import NODE_IDS, Script
 
 
 def test_the_reason_of_an_error_selects_its_sentence(start_node: Callable[..., Any], open_page: Callable[..., Any]):

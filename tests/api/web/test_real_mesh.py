@@ -14,13 +14,13 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.real_agents.agent_group import agent_group, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
-from meshinfer_testing.small_model import small_model_store
 from tests.api.web.test_images import hand_over
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import MODEL, instances
 from tests.e2e.vision_mesh import assert_text_of_reference, picture, smolvlm, vision_mesh
+from tests.tools.real_agents.agent_group import agent_group, wait_for
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.small_model import small_model_store
 
 QUESTION = "What are three benefits of walking every day?"
 LONG_MS = 120_000

@@ -9,10 +9,10 @@ from typing import Any
 
 from playwright.sync_api import expect
 
-from meshinfer_testing.backend import Script
 from tests.api.web.conftest import Tab
 from tests.api.web.test_chat_history import texts
 from tests.releases.conftest import DATA
+from tests.tools.backend import Script
 
 
 def test_a_stored_chat_opens_and_goes_on(start_node: Callable[..., Any], tab: Tab):

@@ -9,9 +9,9 @@ import httpx
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from meshinfer_testing.backend import Script
 from tests.api.web.conftest import Node
 from tests.api.web.test_chat_history import begin, button, field, say, second_tab, texts, wait_idle
+from tests.tools.backend import Script
 
 COMPLETIONS = "**/v1/chat/completions"
 ONE_COMPLETION = f"{COMPLETIONS}/*"

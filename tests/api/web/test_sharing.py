@@ -7,8 +7,8 @@ from typing import Any
 
 from playwright.sync_api import expect
 
-from meshinfer_testing.backend import MODEL_ID, NODE_IDS, Script
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.tools.backend import MODEL_ID, NODE_IDS, Script
 
 
 def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:

@@ -16,8 +16,8 @@ from meshinfer.cli.app import app
 from meshinfer.cli.configuration.settings import parse_item
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.choice import locate
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 HELD = ["ana/Llama-3.2-1B-Coder", "ana/Qwen3-8B-tuned", "smollm2-135m", "smollm2-135m-lora", "tiny", "tiny-2"]
 

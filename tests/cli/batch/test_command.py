@@ -24,10 +24,10 @@ from meshinfer.cli.batch import folder, submission, waiting
 from meshinfer.cli.batch.jobs import _jobs_directory
 from meshinfer.cli.batch.submission import BatchApi
 from meshinfer.cli.batch.waiting import _progress_text, _RowClock
-from meshinfer_testing.backend import Script
 from tests.api.api_server import MODEL, Server, running
 from tests.cli.batch.workbooks import xlsx
 from tests.cli.document_files import pages, write_files
+from tests.tools.backend import Script
 
 REVIEWS = "id;text\r\n1;Größe\r\n2;\r\n3;gut\r\n"
 

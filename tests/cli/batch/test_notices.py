@@ -15,9 +15,9 @@ from meshinfer.cli.commands.models import remove_model
 from meshinfer.python_api import Node
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.transport.home_lock import note_api, one_agent
-from meshinfer_testing.backend import FakeBackend, Script
 from tests.api.api_server import ASK, MODEL, running
 from tests.api.batches.test_batches import CHAT, lines, submit, when
+from tests.tools.backend import FakeBackend, Script
 
 
 async def test_status_rm_and_the_python_api_name_a_waiting_batch(tmp_path: Path, caplog: pytest.LogCaptureFixture):

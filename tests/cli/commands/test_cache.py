@@ -21,8 +21,8 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
 from meshinfer.serving.records.files import store_mesh_id
 from meshinfer.transport.mesh_key import join, new_join_code
-from meshinfer_testing.backend import NODE_IDS
 from tests.api.api_server import running
+from tests.tools.backend import NODE_IDS
 
 
 def cache(*words: str | Path, exit_code: int = 0) -> str:

@@ -18,9 +18,9 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.models.pull import pull
 from meshinfer.transport.home_lock import note_api, one_agent
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.system.privacy_kit import is_private
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 
 @pytest.fixture

@@ -17,11 +17,11 @@ from meshinfer.cli.engine import extras as installing
 from meshinfer.cli.output.terminal import err
 from meshinfer.models.formats import extras
 from meshinfer.system import installer
-from meshinfer_testing.hub_server import hub_server
-from meshinfer_testing.text import write_tiny_text
 from tests.engine.mlx import vision_models
 from tests.engine.mlx.vlm_models import CONFIGS, write_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
+from tests.tools.text import write_tiny_text
 
 pytest.importorskip("mlx_vlm")
 

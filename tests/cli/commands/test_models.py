@@ -17,8 +17,8 @@ from meshinfer.models.formats.own_code import DECISION
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore
 from meshinfer.transport.home_lock import note_api, one_agent
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 
 def run(home: Path, url: str, *arguments: str):

@@ -10,9 +10,9 @@ from huggingface_hub import constants
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer_testing.hub_server import PAGE, HubServer, OnlyHeader, Reply, hub_server
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import PAGE, HubServer, OnlyHeader, Reply, hub_server
 
 GIB = 2**30
 

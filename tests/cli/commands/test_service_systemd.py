@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.machines import needs_root
 
 SYSTEMD = "/lib/systemd/systemd"
 

@@ -11,7 +11,7 @@ from meshinfer.cli.commands.status import bar, mesh, nodes_table, pauses
 from meshinfer.cli.output.mesh_texts import lost_with, round_trip
 from meshinfer.cli.output.speculation import drafts_advice
 from meshinfer.topology.graph import card_to_json
-from meshinfer_testing.machine_cards import gaming_pc, macbook
+from tests.tools.machine_cards import gaming_pc, macbook
 
 
 def shown(renderable: RenderableType) -> str:

@@ -13,8 +13,8 @@ from meshinfer.cli import app
 from meshinfer.cli.doctor import machine, network
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.system.network.local_network import BLOCKED, FirewallReport, Obstacle
-from meshinfer_testing.hub_server import hub_server
 from tests.cli.scripted_agent import ScriptedAgent
+from tests.tools.hub_server import hub_server
 
 NODE = {
     "name": "anna",

@@ -16,10 +16,10 @@ from pathlib import Path
 from filelock import FileLock
 
 from meshinfer.system.files import cache_directory
-from meshinfer_testing.real_agents.machines import CabledMachines
-from meshinfer_testing.wine import USER, windows_path, wine_session
 from scripts.windows.environment import the_environment
 from tests.cli.powershell import POWERSHELL
+from tests.tools.real_agents.machines import CabledMachines
+from tests.tools.wine import USER, windows_path, wine_session
 
 SECONDS = 900
 STICK = "/media/Zoë's stick"

@@ -23,13 +23,13 @@ import pytest
 
 from meshinfer.cli.engine.extras import INDEX_VARIABLE
 from meshinfer.system.kit.contents import kit_in
-from meshinfer_testing.real_agents.machines import CabledMachines, needs_root
-from meshinfer_testing.small_model import link_store, small_model_store
-from meshinfer_testing.wine import windows_path
 from scripts.windows.environment import ROOT, has_llama, the_environment
 from tests.cli.kit.binaries import check_system
 from tests.cli.kit.laptops import ASK, COMMAND, STICK, DebianLaptop, fat32_stick, small_disk, wine_laptop
 from tests.cli.kit.llama_index import llama_index
+from tests.tools.real_agents.machines import CabledMachines, needs_root
+from tests.tools.small_model import link_store, small_model_store
+from tests.tools.wine import windows_path
 
 _MISSING = needs_root("debootstrap", "fusefat", "mkfs.vfat", "pwsh", "wine", "aarch64-linux-gnu-g++", "ip")
 pytestmark = [

@@ -43,9 +43,9 @@ from meshinfer.system.native.llama_kernels import library_name
 from meshinfer.transport import mesh_key
 from meshinfer.transport.share_address import install_command
 from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.powershell import POWERSHELL, run_powershell
 from tests.outside_tools import required_program
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 WHEEL = "software/wheels/meshinfer-1-py3-none-any.whl"

@@ -26,16 +26,16 @@ from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.host import is_windows
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.gpus import fake_nvidia_smi, gpu_line
-from meshinfer_testing.hub_server import HubServer, Reply, hub_server
-from meshinfer_testing.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
-from meshinfer_testing.text import write_tiny_text
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.mlx.every_model import write_weights
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.gpus import fake_nvidia_smi, gpu_line
+from tests.tools.hub_server import HubServer, Reply, hub_server
+from tests.tools.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
+from tests.tools.text import write_tiny_text
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 ALIAS = "qwen3-0.6b"
 MLX, GGUF = (form.model_id for form in FORMS[ALIAS])

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, agent_group
-from meshinfer_testing.real_agents.machines import OneMachine
+from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group
+from tests.tools.real_agents.machines import OneMachine
 
 PROMPT = " ".join(f"Laptop {number} is ready." for number in range(55))
 

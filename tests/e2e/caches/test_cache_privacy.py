@@ -13,9 +13,9 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
-from meshinfer_testing.text import write_tiny_text
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, get, local_mesh, wait_until
 from tests.engine.mlx.every_model import write_weights
+from tests.tools.text import write_tiny_text
 
 MODEL = "tiny"
 SECRET = "zebra-quartz-4711"

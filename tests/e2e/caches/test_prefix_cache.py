@@ -12,10 +12,10 @@ import pytest
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import end
-from meshinfer_testing.text import write_tiny_text
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, client, get, instances, local_mesh, wait_until
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.mlx.every_model import write_weights
+from tests.tools.text import write_tiny_text
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -11,9 +11,9 @@ from meshinfer.caches.blocks import shared_length
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
-from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, local_mesh
 from tests.engine.mlx.every_model import write_weights
+from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
 MODEL = "hybrid"
 SYSTEM = {"role": "system", "content": "You answer questions about rivers, in a few plain words. " * 2}

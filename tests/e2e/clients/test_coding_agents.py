@@ -12,10 +12,10 @@ import pytest
 from meshinfer.api.spec.clients import CLIENTS, output_limit
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
-from meshinfer_testing.real_agents.machines import needs_root
-from meshinfer_testing.scripted_model import Call, ScriptedModel
 from tests.e2e.coding_agents import ELSEWHERE, TASK, launch
 from tests.e2e.coding_agents.usual_settings import usual_settings
+from tests.tools.real_agents.machines import needs_root
+from tests.tools.scripted_model import Call, ScriptedModel
 
 WHY_NOT = needs_root("ip", "unshare", "npm")
 pytestmark = [

@@ -15,8 +15,8 @@ import meshinfer
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.background import end_agent
 from meshinfer.transport.home_lock import agent_runs
-from meshinfer_testing.small_model import link_store
 from tests.e2e.mesh import wait_until
+from tests.tools.small_model import link_store
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "python-api.md").read_text(encoding="utf-8")
 MODEL = "smollm2-135m"

@@ -8,11 +8,11 @@ import pytest
 
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_templates import real_template
-from meshinfer_testing.text import write_tiny_text
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, local_mesh
 from tests.engine.mlx.every_model import write_weights
+from tests.tools.real_templates import real_template
+from tests.tools.text import write_tiny_text
 
 pytestmark = pytest.mark.ci
 

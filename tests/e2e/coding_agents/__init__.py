@@ -20,8 +20,8 @@ from filelock import FileLock
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from meshinfer_testing.real_agents.proxied_connections import NEW_NETWORK, check, libc
-from meshinfer_testing.scripted_model import ScriptedModel
+from tests.tools.real_agents.proxied_connections import NEW_NETWORK, check, libc
+from tests.tools.scripted_model import ScriptedModel
 
 ELSEWHERE = "http://127.0.0.1:8080"
 """A stand-in for another provider, in the program's own network. `launch` fails if a request for a model reaches it."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.machines import needs_root
 
 ROOT = Path(__file__).parents[3]
 INSTALL_SECONDS = 900

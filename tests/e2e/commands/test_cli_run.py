@@ -12,8 +12,8 @@ import pytest
 
 from meshinfer.system.agent_process import agent
 from meshinfer.transport.home_lock import agent_runs, pid_of
-from meshinfer_testing.small_model import link_store
 from tests.e2e.command import meshinfer
+from tests.tools.small_model import link_store
 
 
 @pytest.fixture

@@ -22,10 +22,10 @@ from meshinfer.system.agent_process import START_SECONDS, STOP_SECONDS, RunningA
 from meshinfer.system.signals import ask_to_end
 from meshinfer.transport.home_lock import agent_runs, api_of, pid_of
 from meshinfer.transport.mesh_key import remembered_code
-from meshinfer_testing.small_model import link_store
 from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import get, wait_until
+from tests.tools.small_model import link_store
 
 pytestmark = pytest.mark.ci
 

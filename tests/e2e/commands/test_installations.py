@@ -15,8 +15,8 @@ import pytest
 
 from meshinfer.system.host import is_windows
 from meshinfer.transport.home_lock import api_of
-from meshinfer_testing.small_model import link_store
 from tests.e2e.mesh import FRANCE
+from tests.tools.small_model import link_store
 
 ROOT = Path(__file__).parents[3]
 

@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.cli.engine.extras import INDEX_VARIABLE
 from meshinfer.system.kit.installation import this_system
-from meshinfer_testing.small_model import link_store, small_model_store
+from tests.tools.small_model import link_store, small_model_store
 
 QUESTION = "What is the name of the capital of France?"
 

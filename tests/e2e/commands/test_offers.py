@@ -23,10 +23,10 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.files.form_choice import LEAST_CONTEXTS, can_fit
 from meshinfer.planning.files.model_form import ModelForm
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.hub_server import hub_server
 from tests.e2e.mesh import FRANCE, MODEL, instances, local_mesh
 from tests.engine.mlx.gguf.stored_kit import quantise
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
 
 pytestmark = [pytest.mark.ci, pytest.mark.posix("needs a pseudo-terminal")]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer_testing.real_agents.agent_group import wait_for
+from tests.tools.real_agents.agent_group import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

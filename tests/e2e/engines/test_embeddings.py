@@ -15,10 +15,10 @@ import openai
 import pytest
 
 from meshinfer.python_api import Node
-from meshinfer_testing.small_model import link_store
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, client, get, local_mesh, wait_until
 from tests.engine.embedding.references import EMBEDDER, RERANKER, recorded, unpacked
+from tests.tools.small_model import link_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.units import GIB
-from meshinfer_testing.real_agents.agent_group import MODEL, agent_group, instances
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import client
 from tests.e2e.vision_mesh import picture, question_about
 from tests.engine.llama.tiny_projectors import tiny_projector, write_vision_model
 from tests.engine.mlx.vision_models import write_model
+from tests.tools.real_agents.agent_group import MODEL, agent_group, instances
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

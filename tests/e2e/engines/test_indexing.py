@@ -14,8 +14,8 @@ from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, get, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
+from tests.tools.real_agents.agent_group import HTTP, agent_group, get, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

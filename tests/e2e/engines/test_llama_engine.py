@@ -13,9 +13,9 @@ import pytest
 from meshinfer.base.units import GIB
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, agent_group, instances
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import FRANCE, RunningAnswer, ask
+from tests.tools.real_agents.agent_group import MODEL, AgentGroup, agent_group, instances
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = pytest.mark.ci
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.text import write_tiny_text
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import MODEL, ask, client, local_mesh
 from tests.engine.mlx.vlm_models import write_model
 from tests.real_ollama import reference_model
+from tests.tools.text import write_tiny_text
 
 pytest.importorskip("mlx_vlm")
 

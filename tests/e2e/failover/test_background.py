@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer_testing.real_agents.agent_group import MODEL, agent_group, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import client
+from tests.tools.real_agents.agent_group import MODEL, agent_group, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = pytest.mark.posix("it suspends an agent")
 

@@ -12,9 +12,9 @@ from meshinfer.cli.agents.instances import is_answering
 from meshinfer.models.pull import pull
 from meshinfer.models.random_model import LlamaShape, write_random_model
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, agent_group, instances, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import client
+from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 pytestmark = pytest.mark.ci
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer_testing.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
 from tests import slow_except
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import (
@@ -29,6 +28,7 @@ from tests.e2e.mesh import (
     wait_repaired,
     wait_until,
 )
+from tests.tools.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
 
 pytestmark = pytest.mark.ci
 

@@ -9,8 +9,8 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.real_agents.machines import busy_cores
 from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, get, local_mesh, wait_until
+from tests.tools.real_agents.machines import busy_cores
 
 pytestmark = pytest.mark.ci
 

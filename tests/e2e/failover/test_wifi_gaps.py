@@ -17,10 +17,10 @@ import pytest
 from meshinfer.base.units import MIB
 from meshinfer.serving.absences import STALL_SECONDS
 from meshinfer.testing.guarantees import ObservedAnswer
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, instances, wait_for
-from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests import slow_except
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, instances, wait_for
+from tests.tools.real_agents.stream_client import Question, ask
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 pytestmark = [
     pytest.mark.ci,

@@ -1,4 +1,4 @@
-"""`meshinfer_testing.real_agents.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
+"""`tests.tools.real_agents.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.real_agents.agent_group import AgentGroup
-from meshinfer_testing.real_agents.machines import OneMachine
+from tests.tools.real_agents.agent_group import AgentGroup
+from tests.tools.real_agents.machines import OneMachine
 
 
 @pytest.mark.slow

@@ -12,10 +12,10 @@ from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.random_model import LlamaShape, token_ids, write_random_model
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.chaos import Form
-from meshinfer_testing.real_agents.agent_group import agent_group, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests.e2e.mesh import client
+from tests.tools.chaos import Form
+from tests.tools.real_agents.agent_group import agent_group, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 TINY = ModelId("tiny")
 

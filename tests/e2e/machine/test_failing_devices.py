@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer_testing.gpus import fake_gpus, gpu_line
-from meshinfer_testing.real_agents.agent_group import agent_group
-from meshinfer_testing.real_agents.wifi import WifiLaptops
 from tests.e2e.command import meshinfer
 from tests.e2e.machine.test_several_gpus import ENGINE
 from tests.e2e.mesh import FRANCE, HTTP, MODEL, PLACE_SECONDS, ask, client, get, instances, local_mesh, wait_until
 from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in
+from tests.tools.gpus import fake_gpus, gpu_line
+from tests.tools.real_agents.agent_group import agent_group
+from tests.tools.real_agents.wifi import WifiLaptops
 
 pytestmark = [pytest.mark.ci, linux_only]
 

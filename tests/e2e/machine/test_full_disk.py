@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.system import agent_process
-from meshinfer_testing.real_agents.machines import SmallDisks
 from tests.e2e.mesh import FRANCE, ask
+from tests.tools.real_agents.machines import SmallDisks
 
 pytestmark = [
     pytest.mark.root,

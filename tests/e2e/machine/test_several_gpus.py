@@ -18,7 +18,6 @@ from meshinfer.base.units import MIB
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import RunningAgent, ending, start
 from meshinfer.transport.home_lock import pid_of
-from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 from tests.e2e.mesh import (
     FRANCE,
     HTTP,
@@ -32,6 +31,7 @@ from tests.e2e.mesh import (
     instances,
     wait_until,
 )
+from tests.tools.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
 

@@ -21,16 +21,16 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system import agent_process
 from meshinfer.system.host import is_linux
 from meshinfer.system.native.llama_kernels import OPTIONS, SOURCES, library_name
-from meshinfer_testing.real_agents.agent_group import AgentGroup, agent_group, get, instances
-from meshinfer_testing.real_agents.machines import WindowsMachines
 from tests.e2e.mesh import RunningAnswer, ask, client
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, instances
+from tests.tools.real_agents.machines import WindowsMachines
 
 if not is_linux():
     pytest.skip("Linux starts these agents", allow_module_level=True)
 
-from meshinfer_testing.wine import windows_path
 from scripts.windows.environment import has_llama, the_environment
 from scripts.windows.llama import CXX
+from tests.tools.wine import windows_path
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

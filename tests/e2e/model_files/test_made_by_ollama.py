@@ -13,10 +13,10 @@ import pytest
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.machines import OneMachine
 from tests import slow_except
 from tests.real_ollama import RealOllama, checkpoints, ollama
+from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.machines import OneMachine
 
 __all__ = ["ollama"]
 pytestmark = pytest.mark.ci

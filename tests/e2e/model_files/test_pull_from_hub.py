@@ -9,8 +9,8 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import agent
-from meshinfer_testing.hub_server import hub_server
 from tests.e2e.command import meshinfer
+from tests.tools.hub_server import hub_server
 
 REPOSITORY = ModelId("mlx-community/SmolLM2-135M-Instruct")
 

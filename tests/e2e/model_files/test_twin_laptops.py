@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
-from meshinfer_testing.text import write_tiny_text
 from tests.e2e.mesh import HTTP, SETTLE_SECONDS, get, local_mesh, wait_until
 from tests.engine.mlx.every_model import write_weights
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
+from tests.tools.text import write_tiny_text
 
 MODEL, HOMES = "owner/tiny", ("first", "second")
 

@@ -12,8 +12,8 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from meshinfer_testing.real_agents.agent_group import wait_for
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.agent_group import wait_for
+from tests.tools.real_agents.machines import needs_root
 
 UNPACKED = Path.home() / ".cache" / "meshinfer" / "avahi"
 _ROOT = UNPACKED if UNPACKED.exists() else Path("/")

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.real_agents.agent_group import agent_group, get, instances, wait_for
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests.e2e.mesh import FRANCE, ask
+from tests.tools.real_agents.agent_group import agent_group, get, instances, wait_for
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 pytestmark = [
     pytest.mark.slow,

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, wait_for
-from meshinfer_testing.real_agents.wifi import LINUX_DOZE_SECONDS, Radio, WifiLaptops
 from tests.e2e.command import meshinfer
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, wait_for
+from tests.tools.real_agents.wifi import LINUX_DOZE_SECONDS, Radio, WifiLaptops
 
 pytestmark = [
     pytest.mark.slow,

@@ -20,10 +20,10 @@ from meshinfer.system.agent_process import RunningAgent
 from meshinfer.transport.addresses import parse_address
 from meshinfer.transport.libp2p import Libp2pSettings, Libp2pTransport
 from meshinfer.transport.shared_port import greet
-from meshinfer_testing.chaos import OTHER_FORMS
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from tests.e2e.mesh import FRANCE, PLACE_SECONDS, SETTLE_SECONDS, RunningAnswer
+from tests.tools.chaos import OTHER_FORMS
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 from tests.transport.real_transports import OTHER_KEY
 
 pytestmark = [

@@ -13,8 +13,8 @@ import pytest
 
 from meshinfer.system.agent_process import RunningAgent, ending, start
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
-from meshinfer_testing.real_agents.agent_group import SETTLE_SECONDS, get, wait_for
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
+from tests.tools.real_agents.agent_group import SETTLE_SECONDS, get, wait_for
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())]
 

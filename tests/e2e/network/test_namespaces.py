@@ -22,9 +22,9 @@ import pytest
 
 from meshinfer.system.agent_process import LOG_CHARACTERS, START_SECONDS, RunningAgent, ending, launch
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from meshinfer_testing.real_agents.machines import needs_root
 from tests.e2e import name_server
 from tests.e2e.mesh import FRANCE, MODEL, memory_for_two, wait_until
+from tests.tools.real_agents.machines import needs_root
 
 pytestmark = [
     pytest.mark.root,
@@ -148,9 +148,7 @@ def test_names_and_pulls_work_when_the_network_appears_later(tmp_path: Path, mod
     with ExitStack() as stack:
         stack.enter_context(_cable(tag, (here, there)))
         _ip("-n", here, "address", "flush", "dev", f"v{tag}a")
-        hub = stack.enter_context(
-            _server(here, "-m", "meshinfer_testing.hub_server", f"owner/tiny={model_store / MODEL}")
-        )
+        hub = stack.enter_context(_server(here, "-m", "tests.tools.hub_server", f"owner/tiny={model_store / MODEL}"))
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         environment |= {"HF_ENDPOINT": hub.replace("127.0.0.1", "hub.test"), "HF_HOME": str(tmp_path / "hf")}
         environment[JOIN_CODE_VARIABLE] = new_join_code().reveal()

@@ -18,10 +18,10 @@ from meshinfer.cli.configuration.settings_file import store
 from meshinfer.mesh.responder import Alias, Announced, Responder
 from meshinfer.system import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from meshinfer_testing.real_agents.agent_group import wait_for
-from meshinfer_testing.real_agents.wifi import WifiLaptops
 from tests.e2e.network.avahi import avahi, why_no_avahi
 from tests.mesh.test_name_answers import query
+from tests.tools.real_agents.agent_group import wait_for
+from tests.tools.real_agents.wifi import WifiLaptops
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())]
 

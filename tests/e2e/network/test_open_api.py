@@ -17,10 +17,10 @@ import pytest
 
 from meshinfer.api.security.access import ACCESS, ApiRole
 from meshinfer.system.agent_process import RunningAgent, ending, start
-from meshinfer_testing.real_agents.machines import needs_root
-from meshinfer_testing.real_agents.proxied_connections import enter_network
 from tests.api.security.test_client_keys import OWNER, bearer
 from tests.e2e.mesh import wait_until
+from tests.tools.real_agents.machines import needs_root
+from tests.tools.real_agents.proxied_connections import enter_network
 
 _MISSING = needs_root("ip", "nginx")
 pytestmark = [pytest.mark.ci, pytest.mark.root, pytest.mark.skipif(bool(_MISSING), reason=_MISSING)]

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from meshinfer.base.units import GIB
-from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
-from meshinfer_testing.real_agents.wifi import Radio, WifiLaptops
 from scripts.bench.second_laptop import WORDS
 from tests import slow_except
 from tests.e2e.command import meshinfer
+from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 pytestmark = [
     pytest.mark.ci,

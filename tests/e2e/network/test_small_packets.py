@@ -10,9 +10,9 @@ import pytest
 from meshinfer.base.units import MIB
 from meshinfer.testing.guarantees import ObservedAnswer
 from meshinfer.wire.warning_topics import WarningTopic
-from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, agent_group, get, instances, wait_for
-from meshinfer_testing.real_agents.stream_client import Question, ask
-from meshinfer_testing.real_agents.wifi import WifiLaptops
+from tests.tools.real_agents.agent_group import MODEL, AgentGroup, agent_group, get, instances, wait_for
+from tests.tools.real_agents.stream_client import Question, ask
+from tests.tools.real_agents.wifi import WifiLaptops
 
 pytestmark = [
     pytest.mark.ci,

@@ -12,7 +12,7 @@ from mlx_lm.tokenizer_utils import load
 
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.mlx_lm_files import tokenizer_defaults
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"type": "object"}}}]
 CALL = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"a": 1}'}}

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.transport.probe_channel import BULK_BYTES, LATENCY_BYTES
-from meshinfer_testing.real_agents.machines import needs_root
+from tests.tools.real_agents.machines import needs_root
 
 pytestmark = [
     pytest.mark.root,

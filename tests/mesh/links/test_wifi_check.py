@@ -20,8 +20,8 @@ from meshinfer.mesh.links.wifi_patterns import RoundTrip, periodic_pauses
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.base import Handler
 from meshinfer.wire.wifi import WifiReport
-from meshinfer_testing.real_agents.wifi import LINUX_DOZE_SECONDS, Medium, Radio
 from tests import slow_except
+from tests.tools.real_agents.wifi import LINUX_DOZE_SECONDS, Medium, Radio
 
 ANNA, BEN, CARL = map(NodeId, ("anna", "ben", "carl"))
 GOOD = Radio(loss=0)

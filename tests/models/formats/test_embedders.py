@@ -15,10 +15,10 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
-from meshinfer_testing.tiny_model import describe_tiny
 from tests.engine.embedding.references import write_json, write_tiny
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
+from tests.tools.tiny_model import describe_tiny
 
 BERT = {"model_type": "bert", "max_position_embeddings": 512}
 QWEN = {"model_type": "qwen3", "max_position_embeddings": 32768, "architectures": ["Qwen3ForCausalLM"]}

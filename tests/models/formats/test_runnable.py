@@ -15,7 +15,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.gguf_model import derive_files
 from meshinfer.models.formats.runnable import check_model, is_supported
 from meshinfer.models.formats.safetensors import read_tensor_headers
-from meshinfer_testing.tiny_model import SHAPES, safetensors_bytes, write_tiny_model
+from tests.tools.tiny_model import SHAPES, safetensors_bytes, write_tiny_model
 
 WHOLE = safetensors_bytes()
 

@@ -11,8 +11,8 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.formats.runnable import model_files
 from meshinfer.models.formats.weight_files import find_weight_files, weight_files_by_name
-from meshinfer_testing.tiny_model import safetensors_bytes, write_tiny_model
 from tests.system.files_kit import symlink_or_skip
+from tests.tools.tiny_model import safetensors_bytes, write_tiny_model
 
 A, B = {"a": (4,)}, {"b": (4,)}
 BOTH = A | B

@@ -25,9 +25,9 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.staged_files import staged_files
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
-from meshinfer_testing.hub_server import hub_server
 from tests.engine.mlx.vlm_models import CONFIGS, write_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import hub_server
 
 REPOSITORY = ModelId("maker/tiny-Preview")
 TEXT, VISION = CONFIGS["mistral5"]["text_config"], CONFIGS["mistral5"]["vision_config"]

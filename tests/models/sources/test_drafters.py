@@ -17,9 +17,9 @@ from meshinfer.models.sources.hub_repository import HubRepository
 from meshinfer.models.sources.other_stores import found_models
 from meshinfer.models.sources.quantisations import chosen_files
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
 from tests.models.hub_kit import use_hub
 from tests.models.sources.test_gguf import get, store
+from tests.tools.hub_server import hub_server
 
 __all__ = ["store"]
 

@@ -21,14 +21,14 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
-from meshinfer_testing.hub_server import HubServer, hub_server
-from meshinfer_testing.large_model import llama_on_hub
 from tests.engine.llama.known_names import names_in_source
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES
 from tests.models import gguf_kit
 from tests.models.gguf_kit import edited
 from tests.models.hub_kit import forget_hub_settings, use_home, use_hub
+from tests.tools.hub_server import HubServer, hub_server
+from tests.tools.large_model import llama_on_hub
 
 REPOSITORY, TABLE, PRE = "owner/tiny-GGUF", "per_layer_token_embd.weight", "tokenizer.ggml.pre"
 

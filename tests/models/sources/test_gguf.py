@@ -31,10 +31,10 @@ from meshinfer.models.sources.other_stores import not_stored
 from meshinfer.models.staged_files import staged_files
 from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ModelInfo
-from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
 from tests.engine.llama.tiny_models import tiny_model
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_home, use_hub
+from tests.tools.hub_server import REVISION, HubServer, hub_server
 
 REPOSITORY, LARGE = ModelId("owner/tiny-GGUF"), ModelId("owner/tiny-GGUF__UD-IQ1_M")
 LAYERS = 8

@@ -13,11 +13,11 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources import hub_gguf
 from meshinfer.models.sources.quantisations import chosen_head
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
 from tests import slow_except
 from tests.engine.llama.mtp_kit import rewrite, separate_head, tensors_of, write_predicting_qwen4
 from tests.models.hub_kit import use_hub
 from tests.models.sources.test_gguf import get, store
+from tests.tools.hub_server import hub_server
 
 __all__ = ["store"]
 

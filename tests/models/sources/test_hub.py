@@ -30,9 +30,9 @@ from meshinfer.models.sources import http_download as downloads
 from meshinfer.models.sources.hub_pieces import HubPieces
 from meshinfer.models.store import ModelStore
 from meshinfer.text.files import template_sources
-from meshinfer_testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 REPOSITORY = "owner/tiny"
 MODEL_FILES = {"chat_template.jinja", "config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"}
@@ -43,7 +43,7 @@ import sys, time
 from pathlib import Path
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.tiny_model import describe_tiny
+from tests.tools.tiny_model import describe_tiny
 def show(moment):
     if moment.done_bytes >= int(sys.argv[3]):
         print("reached", flush=True)

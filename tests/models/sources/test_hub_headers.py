@@ -22,10 +22,10 @@ from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.phantoms import MIDDLING, WIRE, Phantom, PhantomNode
 from meshinfer.wire.messages import HubModel
-from meshinfer_testing.hub_server import HubServer, OnlyHeader, hub_server
-from meshinfer_testing.large_model import llama_on_hub
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import HubServer, OnlyHeader, hub_server
+from tests.tools.large_model import llama_on_hub
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 LARGE, TINY = ModelId("owner/llama-70b"), ModelId("owner/tiny")
 SILENT = ProgressObserver()

@@ -37,10 +37,10 @@ from meshinfer.models.sources.other_stores import find_model, found_models, not_
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import HAS_SYMLINKS, remove_tree, write_atomically
-from meshinfer_testing.hub_server import HubServer, hub_server
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.hub_kit import forget_hub_settings, use_home, use_hub
 from tests.network_paths import record_network_paths
+from tests.tools.hub_server import HubServer, hub_server
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 MINE, REPOSITORY, POCKET = ModelId("own/mine"), ModelId("owner/tiny"), ModelId("ollama/pocket-135m")
 WEIGHTS = "model.safetensors"

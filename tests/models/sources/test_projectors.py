@@ -23,12 +23,12 @@ from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.staged_files import staged_files
 from meshinfer.models.store import ModelStore
-from meshinfer_testing.hub_server import hub_server
 from tests.engine.llama.test_blocks import slow
 from tests.engine.llama.tiny_projectors import tiny_projector, write_vision_model
 from tests.models.hub_kit import use_hub
 from tests.models.sources.test_gguf import get, only_headers_were_read, store
 from tests.models.sources.test_local import in_ollama
+from tests.tools.hub_server import hub_server
 
 __all__ = ["store"]
 

@@ -22,10 +22,10 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer import piece_queue
 from meshinfer.models.transfer.download import Download
 from meshinfer.models.transfer.hub_sender import BACK_OFF_SECONDS, HubSender
-from meshinfer_testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 from tests.models.divided_model import describe, write_divided_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.models.layers_kit import TINY, Node, info_of, named
+from tests.tools.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 
 WEIGHTS = "model.safetensors"
 SOURCE = f"{TINY}@{REVISION}"

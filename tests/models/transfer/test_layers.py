@@ -22,8 +22,8 @@ from meshinfer.models.transfer.exchange import NotShared, fetch_in_calls
 from meshinfer.system.files import allocated_bytes
 from meshinfer.transport.piece_channel import PieceChannel
 from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.layers_kit import TINY, Node, info_of, named
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 SHAPES = {
     "model.embed_tokens.weight": (64, 1024),

@@ -22,8 +22,8 @@ from meshinfer.models.transfer.download import PieceFiles
 from meshinfer.models.transfer.process import PieceProcess, StartDownload, StopDownload
 from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_command, start_child
 from meshinfer.wire.messages import Done, ModelInfo
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.layers_kit import Node
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 SHAPES = {f"model.layers.{layer}.mlp.up_proj.weight": (1024, 1024) for layer in (0, 1)}

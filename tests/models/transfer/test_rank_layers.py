@@ -18,9 +18,9 @@ from meshinfer.models.transfer.chunks import CHUNK_BYTES
 from meshinfer.models.transfer.whole_files import fetch_from_peer
 from meshinfer.system.files import allocated_bytes
 from meshinfer.wire.messages import ChannelOffer
-from meshinfer_testing.tiny_model import describe_tiny
 from tests.models.divided_model import MATRIX, describe, write_divided_model
 from tests.models.layers_kit import TINY, Node, info_of, named
+from tests.tools.tiny_model import describe_tiny
 
 
 @pytest.fixture(scope="module")

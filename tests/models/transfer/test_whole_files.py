@@ -24,8 +24,8 @@ from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
-from meshinfer_testing.text import tiny_tokenizer, write_tiny_text
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from tests.tools.text import tiny_tokenizer, write_tiny_text
+from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

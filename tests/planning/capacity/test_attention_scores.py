@@ -21,7 +21,7 @@ from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer_testing.households import HOUSEHOLDS
+from tests.tools.households import HOUSEHOLDS
 
 DENSE, EXPERTS = HOUSEHOLDS["Qwen3.6-27B"][1], HOUSEHOLDS["Qwen3.6-35B-A3B"][1]
 MACS = [node_card(name, 9 * GIB, platform="Darwin", kv_formats=True, runner_overhead_bytes=192 * MIB) for name in "abc"]

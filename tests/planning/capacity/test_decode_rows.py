@@ -16,7 +16,7 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model
+from tests.tools.machine_cards import gaming_pc, gguf_model
 
 EXPERTS, DENSE = gguf_model(48, 2048, 768, experts=128, used=8), gguf_model(40, 5120, 20_480)
 SMALL = gguf_model(8, 2048, 768, experts=128, used=8)

@@ -20,8 +20,8 @@ from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.preview_texts import refused
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer_testing.machine_cards import gguf_model, macbook
 from tests.planning.planning_cases import mesh
+from tests.tools.machine_cards import gguf_model, macbook
 
 PLAIN = model_card((20 * MIB,) * 2, kv_elements_per_token=1024)
 RECURRENT = replace(PLAIN.layers[0], kv_elements_per_token=0, state_elements=MIB // 2, recurrence="delta")

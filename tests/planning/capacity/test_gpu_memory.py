@@ -42,7 +42,7 @@ from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, NodeCard
 from meshinfer.topology.devices import Device
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.codec import decode, encode
-from meshinfer_testing.machine_cards import with_llama
+from tests.tools.machine_cards import with_llama
 
 # --- a Mac ------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
-from meshinfer_testing.machine_cards import gaming_pc, windows_laptop
+from tests.tools.machine_cards import gaming_pc, windows_laptop
 
 HYBRID = catalogue_card("unsloth/Qwen3.5-4B-GGUF__Q4_K_M")
 PC = gaming_pc()

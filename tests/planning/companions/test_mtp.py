@@ -18,8 +18,8 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Seat
-from meshinfer_testing.machine_cards import as_gguf, gguf_model, with_llama
 from tests.planning.devices.test_engines import preview, with_metal
+from tests.tools.machine_cards import as_gguf, gguf_model, with_llama
 
 PLAIN = replace(model_card((20 * MIB,) * 8), embedding=TensorBytes(4 * MIB), tied_embeddings=False)
 HEAD = MtpCard(TensorBytes(20 * MIB), 64)

@@ -16,8 +16,8 @@ from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Seat
-from meshinfer_testing.households import HOUSEHOLDS
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook
+from tests.tools.households import HOUSEHOLDS
+from tests.tools.machine_cards import gaming_pc, gguf_model, macbook
 
 EXPERTS, DENSE = gguf_model(48, 2048, 768, experts=128, used=8), gguf_model(64, 5120, 27_648)
 PC = replace(gaming_pc(), prefill_chunk_tokens=512)

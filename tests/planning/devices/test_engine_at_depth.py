@@ -12,8 +12,8 @@ from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, RequestSizes
-from meshinfer_testing.machine_cards import cpu, gguf_model, speeds, with_llama
 from tests.planning.planning_cases import mesh
+from tests.tools.machine_cards import cpu, gguf_model, speeds, with_llama
 
 MODEL = replace(gguf_model(48, 2048, 768, experts=128, used=8), max_context_tokens=262_144)
 

@@ -34,8 +34,8 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
-from meshinfer_testing.machine_cards import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
 from tests.planning.planning_cases import mesh
+from tests.tools.machine_cards import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
 
 SMALL, MEDIUM, LARGE = gguf_model(32, 4096, 14_336), gguf_model(64, 5120, 27_648), gguf_model(80, 8192, 28_672)
 """4.2, 17 and 37 GiB."""

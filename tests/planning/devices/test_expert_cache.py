@@ -20,7 +20,7 @@ from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model
+from tests.tools.machine_cards import gaming_pc, gguf_model
 
 EXPERTS = gguf_model(48, 2048, 768, experts=128, used=8)
 PC = replace(gaming_pc(), prefill_chunk_tokens=512, expert_cache_bytes=Settings().expert_cache_bytes)

@@ -23,7 +23,7 @@ from meshinfer.topology.card import HeldPart, NodeCard, RequestSizes
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import LLAMA_ENGINE, Offload, Placement, Seat
 from meshinfer.wire.codec import decode, encode
-from meshinfer_testing.households import HOUSEHOLDS
+from tests.tools.households import HOUSEHOLDS
 
 QWEN, GPT_OSS = "Qwen3.6-35B-A3B", "gpt-oss-120b"
 AGENT = Workload(28_000, 4)

@@ -30,7 +30,7 @@ from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer_testing.machine_cards import cpu, gpu, speeds, with_llama, without_llama
+from tests.tools.machine_cards import cpu, gpu, speeds, with_llama, without_llama
 
 # ruff: noqa: T201 - it is also a command
 

@@ -18,7 +18,9 @@ from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import MAIN_POOL, RAM_POOL, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
-from meshinfer_testing.machine_cards import (
+from tests.planning.files.regret import MOST_REGRET, Case
+from tests.planning.planning_cases import mesh
+from tests.tools.machine_cards import (
     gaming_pc,
     gguf_model,
     macbook,
@@ -27,8 +29,6 @@ from meshinfer_testing.machine_cards import (
     windows_laptop,
     without_llama,
 )
-from tests.planning.files.regret import MOST_REGRET, Case
-from tests.planning.planning_cases import mesh
 
 MAC, WIN, PC = macbook(), windows_laptop(), gaming_pc()
 LINUX = replace(PC, name="linux", devices=PC.devices[:1], pools=())

@@ -19,7 +19,7 @@ from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement
-from meshinfer_testing.machine_cards import gaming_pc, gguf_model, macbook, speeds, unmeasured, without_llama
+from tests.tools.machine_cards import gaming_pc, gguf_model, macbook, speeds, unmeasured, without_llama
 
 _DENSE = gguf_model(40, 6144, 24_576)
 MODEL = replace(_DENSE, layers=(replace(_DENSE.layers[0], kv_elements_per_token=512),) * 40)

@@ -21,7 +21,6 @@ from meshinfer.system.native import llama_kernels
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import DeviceLayers, Offload, Seat
 from meshinfer.wire.speed_probe import LayerShape
-from meshinfer_testing.machine_cards import gaming_pc, speeds
 from tests.serving.machine.test_speed_probe import (
     CARD,
     KEY,
@@ -32,6 +31,7 @@ from tests.serving.machine.test_speed_probe import (
     published_slowness,
     step_for,
 )
+from tests.tools.machine_cards import gaming_pc, speeds
 
 
 class Pc(Node):

@@ -24,8 +24,8 @@ from meshinfer.testing.cards import node_card
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.found_devices import FoundDevice
-from meshinfer_testing.gpus import fake_nvidia_smi
 from tests.planning.devices.test_engines import LARGE, best
+from tests.tools.gpus import fake_nvidia_smi
 
 RTX = "NVIDIA GeForce RTX 4070"
 CPU = FoundDevice("CPU", "Ryzen 7", "CPU", 32 * GIB, 32 * GIB)

@@ -22,7 +22,7 @@ from meshinfer.serving.machine.facts import EngineFacts, engine_facts
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, GpuShare, further_settings, gpu_shares, take_device
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu, UnusedGpu, choose_gpus
-from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
+from tests.tools.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
 

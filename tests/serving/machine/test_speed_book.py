@@ -24,7 +24,7 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
-from meshinfer_testing.machine_cards import cpu, gguf_model, speeds, with_llama
+from tests.tools.machine_cards import cpu, gguf_model, speeds, with_llama
 
 SPEED = NodeSpeed(1e9, 1e11, 1e-4)
 WANTED = {"q4g64": LayerShape(), "float32": LayerShape()}

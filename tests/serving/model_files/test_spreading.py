@@ -42,12 +42,12 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import HubModel
-from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
-from meshinfer_testing.tiny_model import safetensors_bytes, write_tiny_model
 from tests.engine.llama.tiny_models import tiny_model
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.models.layers_kit import Node
+from tests.tools.hub_server import REVISION, HubServer, hub_server
+from tests.tools.tiny_model import safetensors_bytes, write_tiny_model
 
 MODEL = ModelId("owner/split")
 LAYERS = 4

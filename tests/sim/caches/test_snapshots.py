@@ -19,9 +19,9 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.records import PromptOutline
 from meshinfer.wire.requests import Generated
-from meshinfer_testing import chaos_simulation
-from meshinfer_testing.chaos import IN_OTHER_FORMS, OTHER_FORMS, PIPELINE, Form, scenarios
 from tests.sim.whole_agents import simulate
+from tests.tools import chaos_simulation
+from tests.tools.chaos import IN_OTHER_FORMS, OTHER_FORMS, PIPELINE, Form, scenarios
 
 SYSTEM = tuple(range(100, 160))
 

@@ -18,7 +18,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks
 from meshinfer.testing.exact_embedder import embedder_card
 from meshinfer.testing.witness import run_repeatably
-from meshinfer_testing.product.laptops import EMBEDDER, MODELS, HouseholdLaptop, SimHousehold
+from tests.tools.product.laptops import EMBEDDER, MODELS, HouseholdLaptop, SimHousehold
 
 pytestmark = [pytest.mark.ci, pytest.mark.posix("simulated homes need POSIX permissions")]
 

@@ -22,7 +22,8 @@ from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations
 from meshinfer.testing.witness import NODE_BYTES, SPEED, read_node
 from meshinfer.topology.placement import Placement, Seat
-from meshinfer_testing.chaos import (
+from tests import slow_except
+from tests.tools.chaos import (
     IN_OTHER_FORMS,
     MIXED_ENGINES,
     OTHER_FORMS,
@@ -42,8 +43,7 @@ from meshinfer_testing.chaos import (
     scenarios,
     sleep_scenarios,
 )
-from meshinfer_testing.chaos_simulation import play
-from tests import slow_except
+from tests.tools.chaos_simulation import play
 
 pytestmark = pytest.mark.ci
 

@@ -16,8 +16,8 @@ from meshinfer.serving.detached.store import RequestCopy
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.detached import COPY, RequestHeader
-from meshinfer_testing.detached_chaos import PROMPT, SEED, ChaosRun, mesh, requests_of, start, tokens_in
 from tests.sim.failover.test_waiting import load
+from tests.tools.detached_chaos import PROMPT, SEED, ChaosRun, mesh, requests_of, start, tokens_in
 
 pytestmark = pytest.mark.ci
 

@@ -5,8 +5,8 @@ from itertools import islice, takewhile
 
 import pytest
 
-from meshinfer_testing import failing_stages
-from meshinfer_testing.failing_stages import STAGES, AnswerPace, Cell, deaths, play
+from tests.tools import failing_stages
+from tests.tools.failing_stages import STAGES, AnswerPace, Cell, deaths, play
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
-from meshinfer_testing.sim_gpu import FAULT, SimGpu
+from tests.tools.sim_gpu import FAULT, SimGpu
 
 MODEL = model_card((8 * MIB,) * 8, max_context_tokens=256)
 """It needs two nodes."""

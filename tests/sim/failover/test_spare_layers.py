@@ -17,7 +17,7 @@ from meshinfer.serving.model_files.spare_layers import SpareLayers
 from meshinfer.testing.cluster import SimNode
 from meshinfer.topology.card import HeldPart
 from meshinfer.topology.placement import Placement
-from meshinfer_testing.timed_mesh import DENSE, SimLaptop, TimedMesh
+from tests.tools.timed_mesh import DENSE, SimLaptop, TimedMesh
 
 
 class Keeper:

@@ -14,9 +14,9 @@ import trio
 
 from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks, shared_time
 from meshinfer.testing.network import SimNetwork
-from meshinfer_testing.chaos import HOUR_SECONDS, scenarios
-from meshinfer_testing.chaos_simulation import play
 from tests import slow_except
+from tests.tools.chaos import HOUR_SECONDS, scenarios
+from tests.tools.chaos_simulation import play
 
 SCENARIOS = {scenario.name: scenario for scenario in scenarios()}
 

@@ -7,10 +7,10 @@ import trio
 
 from meshinfer.mesh.mesh import RETURN_SECONDS
 from meshinfer.serving.reachability import report_unanswered_dial
-from meshinfer_testing.chaos import Scenario, firewall_scenarios
-from meshinfer_testing.chaos_simulation import play
 from tests import slow_except
 from tests.sim.whole_agents import three_of
+from tests.tools.chaos import Scenario, firewall_scenarios
+from tests.tools.chaos_simulation import play
 
 SAMPLE = firewall_scenarios()[::9]
 

@@ -21,9 +21,9 @@ from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
-from meshinfer_testing.machine_cards import as_gguf, cpu, gpu, speeds, with_llama
 from tests.sim.caches.test_pool_growth import SMALL_POOL, answers, placement
 from tests.sim.whole_agents import simulate
+from tests.tools.machine_cards import as_gguf, cpu, gpu, speeds, with_llama
 
 MODEL = as_gguf(model_card((8 * MIB,) * 4, kv_elements_per_token=512))
 ONLY_LLAMA = as_gguf(MODEL, ("llama",))

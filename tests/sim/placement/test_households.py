@@ -10,9 +10,9 @@ import trio
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.witness import run_repeatably
-from meshinfer_testing.households import HOUSEHOLDS, Household
-from meshinfer_testing.timed_mesh import SimLan
 from tests import slow_except
+from tests.tools.households import HOUSEHOLDS, Household
+from tests.tools.timed_mesh import SimLan
 
 pytestmark = pytest.mark.ci
 

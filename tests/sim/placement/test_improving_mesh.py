@@ -11,7 +11,7 @@ from meshinfer.base.units import GIB
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.testing.witness import run_repeatably
-from meshinfer_testing.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMesh
+from tests.tools.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMesh
 
 pytestmark = pytest.mark.ci
 

@@ -18,8 +18,8 @@ from meshinfer.testing.cards import MODEL_ID, node_card
 from meshinfer.testing.witness import run_repeatably
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.timed_mesh import CABLE, DENSE, SimLaptop, TimedMesh
 from scripts.bench import added_nodes
+from tests.tools.timed_mesh import CABLE, DENSE, SimLaptop, TimedMesh
 
 TOO_SMALL = (SimLaptop(1.0, 8 * GIB), SimLaptop(0.7, 8 * GIB))
 

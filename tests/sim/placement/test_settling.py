@@ -14,7 +14,7 @@ from meshinfer.serving.placement.last_placements import FILE_NAME
 from meshinfer.testing.witness import run_repeatably
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
-from meshinfer_testing.timed_mesh import HYBRID, SimLaptop, TimedMesh
+from tests.tools.timed_mesh import HYBRID, SimLaptop, TimedMesh
 
 pytestmark = pytest.mark.ci
 

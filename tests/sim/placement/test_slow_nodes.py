@@ -12,9 +12,9 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.card import NodeCard
-from meshinfer_testing.machine_cards import macbook, windows_laptop
 from tests.sim.placement.test_demand import ONE_PLACE, SLOW
 from tests.sim.whole_agents import SMALL_MODEL, simulate
+from tests.tools.machine_cards import macbook, windows_laptop
 
 
 def mac_or_windows(card: NodeCard) -> NodeCard:

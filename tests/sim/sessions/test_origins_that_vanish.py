@@ -12,8 +12,8 @@ from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeRunner
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.runner_control import AgentMessage, OriginGone
-from meshinfer_testing.chaos import FREED_SECONDS
 from tests.sim.whole_agents import three_of
+from tests.tools.chaos import FREED_SECONDS
 
 WORKLOAD = Workload(context_tokens=4096, concurrency=4)
 PROMPT, SEED, TOKENS = (1, 2, 3), 5, 1000

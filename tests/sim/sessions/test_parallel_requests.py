@@ -15,8 +15,8 @@ from meshinfer.serving.seats.backups import BATTERY_SECONDS
 from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.witness import run_repeatably
 from meshinfer.wire.messages import Place
-from meshinfer_testing.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLaptop, TimedMesh, TimedResponse
 from tests import slow_except
+from tests.tools.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLaptop, TimedMesh, TimedResponse
 
 pytestmark = pytest.mark.ci
 

@@ -20,10 +20,10 @@ from meshinfer.testing.cluster import SimNode
 from meshinfer.testing.engine import Step
 from meshinfer.testing.phantoms import dense_model
 from meshinfer.wire.steps import StepControl
-from meshinfer_testing.timed_mesh import CABLE, DENSE, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 from scripts.bench import added_nodes
 from tests import slow_except
 from tests.sim.sessions.test_parallel_requests import PAIR, burst, play, sites
+from tests.tools.timed_mesh import CABLE, DENSE, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 
 pytestmark = pytest.mark.ci
 

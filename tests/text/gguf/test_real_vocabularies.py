@@ -18,8 +18,8 @@ from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.gguf.pre_tokenizers import PRE_TOKENIZERS
 from meshinfer.text.gguf.tokenizer import is_convertible, tokenizer_of
 from meshinfer.text.model import TextModel
-from meshinfer_testing.real_templates import source_archive
 from tests import slow_except
+from tests.tools.real_templates import source_archive
 
 VOCABULARIES = [
     "bert-bge",

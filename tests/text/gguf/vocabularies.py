@@ -11,7 +11,7 @@ from tokenizers import pre_tokenizers
 
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.text.gguf.files import write_text_files
-from meshinfer_testing.text import CHAT_TEMPLATE
+from tests.tools.text import CHAT_TEMPLATE
 
 NORMAL, UNKNOWN, CONTROL, USER, BYTE = 1, 2, 3, 4, 6
 _BYTES = [(f"<0x{byte:02X}>", BYTE) for byte in range(256)]

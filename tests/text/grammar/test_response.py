@@ -14,7 +14,7 @@ from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
+from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer
 
 TEXT = grammar_of("regex", "Paris|Rome")
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "object", "properties": {}}}}

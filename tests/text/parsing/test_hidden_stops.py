@@ -11,7 +11,7 @@ from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import THINKING_TEMPLATE, tiny_tokenizer
+from tests.tools.text import THINKING_TEMPLATE, tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}]
 CALL = '<tool_call>{"name": "add", "arguments": {}}</tool_call>'

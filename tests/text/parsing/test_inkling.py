@@ -18,7 +18,7 @@ from meshinfer.text.parsing.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 
 def tokenizer():

@@ -8,7 +8,7 @@ from tokenizers import Tokenizer
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 
 def _tokenizer() -> Tokenizer:

@@ -10,7 +10,7 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.chat_template import ChatTemplate
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 ONE_SYSTEM_FIRST = (
     "{% for m in messages %}{% if m.role == 'system' and not loop.first %}{{ raise_exception('late') }}{% endif %}"

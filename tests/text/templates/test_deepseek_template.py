@@ -13,7 +13,7 @@ from meshinfer.text.model import TextModel
 from meshinfer.text.templates import deepseek_template
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.images import IMAGE_MARK
-from meshinfer_testing.text import write_tiny_text
+from tests.tools.text import write_tiny_text
 
 TOOLS = [{"type": "function", "function": {"name": "weather", "description": "Größe 'a' \"b\"", "parameters": {}}}]
 CALLS = [

@@ -13,7 +13,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.wire.images import IMAGE_MARK
-from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
+from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 
 SPECIAL = ["<image>", "<|vision_start|>", "<|image_pad|>", "<|vision_end|>"]
 

@@ -11,7 +11,7 @@ from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.infill import FORMS, PREFIX, SUFFIX, InfillForm, can_infill
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
+from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 
 
 def model_with(directory: Path, tokenizer: Tokenizer, form: InfillForm) -> TextModel:

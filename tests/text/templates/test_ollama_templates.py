@@ -18,7 +18,7 @@ from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.templates.ollama_templates import template_texts
 from meshinfer.text.tool_calls.parser import parse_calls
-from meshinfer_testing.real_templates import real_text_model
+from tests.tools.real_templates import real_text_model
 
 QUESTION = {"role": "user", "content": "Hi"}
 TOOL = {"type": "function", "function": {"name": "save", "parameters": {"properties": {"body": {"type": "string"}}}}}

@@ -28,7 +28,7 @@ from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.templates.conversation import Message, for_template, with_json_arguments
 from meshinfer.text.tool_calls.recognition import writes_unknown_calls
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names
+from tests.tools.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names
 
 pytestmark = pytest.mark.ci
 

@@ -11,7 +11,7 @@ from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
 from meshinfer.text.tokens.detokenizer import Detokeniser, TokenBytes
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
+from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer
 
 
 def _metaspace() -> Tokenizer:

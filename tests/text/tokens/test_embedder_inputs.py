@@ -15,9 +15,9 @@ from meshinfer.text.gguf.files import write_text_files
 from meshinfer.text.model import TextModel
 from meshinfer.text.text_process import TextProcess
 from meshinfer.text.tokens.embedder_inputs import QWEN_RERANKER_PROMPT
-from meshinfer_testing.text import tiny_tokenizer
 from tests.api.embeddings.backend import CAT, CLS, DOG, SEP, SPECIAL, WORDS, wordpiece, write_text
 from tests.text.gguf.vocabularies import text_files
+from tests.tools.text import tiny_tokenizer
 
 TEXTS = ["", "The CAT", " dogs [SEP] café ☺ 你好", "cat " * 30]
 

@@ -13,7 +13,7 @@ from meshinfer.text.model import TextModel
 from meshinfer.text.templates import chat_template as word_finder
 from meshinfer.text.templates.chat_template import ChatTemplate, WordFinder
 from meshinfer.text.tokens.encoding import PIECE_CHARS, PromptTooLong
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 TEMPLATE = ChatTemplate("{% for m in messages %}{{ m.content }}{% endfor %}", {}, datetime.now)
 MODEL = TextModel(tiny_tokenizer(), TEMPLATE, {}, (), None, "secret")

@@ -11,7 +11,7 @@ from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 
 from meshinfer.text.tokens.encoding import TokenCache
 from meshinfer.text.tokens.tokenizer import GuardedTokenizer
-from meshinfer_testing.real_templates import real_text_model, template_names
+from tests.tools.real_templates import real_text_model, template_names
 
 SECRET = "0123abcd"
 

@@ -9,7 +9,7 @@ import pytest
 from meshinfer.text.model import TextModel
 from meshinfer.text.text_process import TextProcess
 from meshinfer.wire.records import PromptOutline
-from meshinfer_testing.text import THINKING_TEMPLATE, write_tiny_text
+from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
 CALL = {"role": "assistant", "tool_calls": [{"id": "1", "function": {"name": "f", "arguments": {}}}]}
 CHAT = [

@@ -17,7 +17,7 @@ from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.tool_calls.formats import CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 PARSERS = (
     *("json_tools", "qwen3_coder", "glm47", "longcat", "minimax_m2", "minicpm5", "muse_spark", "pythonic", "gemma4"),

@@ -9,7 +9,7 @@ import pytest
 
 from meshinfer.text.model import TextModel
 from meshinfer.text.templates.chat_template import ChatTemplate
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "é", "parameters": {"type": "object"}}}]
 CALLS = [

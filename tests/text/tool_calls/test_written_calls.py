@@ -19,7 +19,7 @@ from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
 from meshinfer.text.tool_calls.parser import parse_calls
 from meshinfer.wire.requests import Generated
-from meshinfer_testing.text import tiny_tokenizer
+from tests.tools.text import tiny_tokenizer
 
 PROPERTIES = {
     "text": {"type": "string"},

@@ -25,12 +25,12 @@ from meshinfer.models.renewal import renew_all
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
-from meshinfer_testing.hub_server import REVISION, hub_server
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, tiny_stored
 from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
 from tests.engine.mlx.gguf.test_weights import load, logits
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
+from tests.tools.hub_server import REVISION, hub_server
 
 TINY = ModelId("tiny")
 

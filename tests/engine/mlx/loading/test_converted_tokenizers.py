@@ -19,7 +19,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.text.gguf.tokenizer import tokenizer_of
 from meshinfer.text.model import TextModel
-from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
+from tests.tools.tiny_model import describe_tiny, write_tiny_model
 
 SENTENCES = [
     "The cat sat on the mat, and the dog sat on the log.",

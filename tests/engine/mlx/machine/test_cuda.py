@@ -18,8 +18,8 @@ from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine import cuda, platform
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.system.hardware import nvidia
-from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 from tests.engine.mlx.tiny_models import write_model
+from tests.tools.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(
     not sys.platform.startswith("linux"), reason="the fake GPUs are shell scripts and ELF libraries"

@@ -1,0 +1,228 @@
+"""The owner's commands. Each acts through its route, and checks that its report stays true."""
+
+from __future__ import annotations
+
+import math
+import random
+from typing import Any
+
+import trio
+
+from meshinfer.base.ids import ModelId
+from meshinfer.testing.clocks import shared_time
+from tests.tools.product.history import RunHistory, action, one_of
+from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, HttpReply
+from tests.tools.product.promises import check_removed_laptop, check_stays_unloaded, loaded_models
+
+_SECONDS = (3, 12, 30)
+"""How long a state lasts. The longest exceeds the time for which a request waits for a laptop."""
+
+
+async def _command(history: RunHistory, laptop: HouseholdLaptop, method: str, path: str, body: Any = None) -> HttpReply:
+    history.note(f"the owner sends {method} {path} {body or ''} to {laptop.name}")
+    reply = await laptop.call(method, path, body)
+    history.note(f"{method} {path}: {reply.status} {reply.body[:200]!r}")
+    history.require(reply.status != 500, "text", f"{method} {path} failed: {reply.body[:300]!r}")
+    return reply
+
+
+def _busy_model(history: RunHistory, rng: random.Random) -> str:
+    return rng.choice(sorted(loaded_models(history) & {each.model_id for each in MODELS}) or [MODELS[0].model_id])
+
+
+@action("owner", "POST /instance")
+async def _load(history: RunHistory, rng: random.Random) -> None:
+    """Load a model: as planned, remembered for restarts, or on chosen laptops."""
+    model, names = rng.choice(MODELS).model_id, [each.name for each in history.household.members]
+    options = rng.choice(({}, {"remember": True}, {"nodes": rng.sample(names, min(2, len(names))), "replace": True}))
+    with history.disturbing("load"), history.demanding(model, 0, "") as demand:
+        await _command(history, history.entry(rng), "POST", "/instance", {"model_id": model, **options})
+    if options:
+        demand.span.end = math.inf  # it may load the model again at any time
+
+
+@action("owner", "DELETE /instance/{instance_id}", "DELETE /loads/{model_id:path}")
+async def _unload(history: RunHistory, rng: random.Random) -> None:
+    """What `meshinfer unload` and `meshinfer stop` send."""
+    model, laptop, start = _busy_model(history, rng), history.entry(rng), shared_time()
+    with history.disturbing("unload"):
+        listed = await laptop.call("GET", "/instance")
+        instances = listed.json["instances"] if listed.status == 200 else []
+        paths = [f"/instance/{each['instance_id']}" for each in instances if each["model_id"] == model]
+        replies = [await _command(history, laptop, "DELETE", path) for path in paths or [f"/loads/{model}"]]
+    if all(each.status == 200 for each in replies):
+        await check_stays_unloaded(history, model, start, b"".join(each.body for each in replies))
+
+
+@action("owner")
+async def _keep_alive(history: RunHistory, rng: random.Random) -> None:
+    """Ollama's way to keep a model loaded, or to unload it."""
+    model, seconds, start = _busy_model(history, rng), rng.choice((0, 0, 5, -1)), shared_time()
+    body = {"model": model, "keep_alive": seconds, "stream": False}
+    if seconds:
+        with history.disturbing("load"), history.demanding(model, 0, ""):
+            await _command(history, history.entry(rng), "POST", "/api/generate", body)
+        return
+    with history.disturbing("unload"):
+        reply = await _command(history, history.entry(rng), "POST", "/api/generate", body)
+    if reply.status == 200:
+        await check_stays_unloaded(history, model, start, reply.body)
+
+
+@action("owner")
+async def _pin(history: RunHistory, rng: random.Random) -> None:
+    """A laptop pins a loaded model for a while. That is a setting, so it has no route."""
+    model, start = _busy_model(history, rng), shared_time()
+    with history.taking(rng, "pin") as laptop:
+        if laptop:
+            laptop.node.serving.this_node.announce(pinned=(ModelId(model),))
+            await trio.sleep(12)  # an eviction may have begun before
+            was_loaded = model in loaded_models(history)
+            await trio.sleep(rng.choice(_SECONDS))
+            if was_loaded and history.is_calm(start, but=("pin",)):
+                history.require(model in loaded_models(history), "priority", f"the pinned {model} was evicted")
+            laptop.node.serving.this_node.announce(pinned=())
+
+
+@action("owner", "DELETE /models/{model:path}", "DELETE /api/delete")
+async def _delete_model(history: RunHistory, rng: random.Random) -> None:
+    """Delete a model from one laptop, which pulls it again later."""
+    model, start = _busy_model(history, rng), shared_time()
+    with history.taking(rng, "delete a model") as laptop:
+        if laptop is None:
+            return
+        this_node = laptop.node.serving.this_node
+        held = this_node.own_card().models
+        request = rng.choice(((f"/models/{model}", None), ("/api/delete", {"model": model})))
+        reply = await _command(history, laptop, "DELETE", *request)
+        if reply.status == 409 and history.is_calm(start, but=("delete a model",)):
+            wanting = [
+                each for each in history.demands if model in each.models and each.span.overlaps(start - 5, math.inf)
+            ]
+            if wanting and all(each.batch_id and each.span.start < start - 2 for each in wanting):
+                is_named = any(each.batch_id.encode() in reply.body for each in wanting)
+                history.require(is_named, "report", f"the refusal names no batch: {reply.body[:300]!r}")
+        await trio.sleep(rng.choice(_SECONDS))
+        this_node.announce(models=held)
+
+
+@action("owner", "POST /instance/{instance_id}/check")
+async def _faulty_gpu(history: RunHistory, rng: random.Random) -> None:
+    """A GPU begins to compute wrongly, and the owner runs the self-test. Later the owner mends it, and retries it."""
+    with history.taking(rng, "faulty GPU") as laptop:
+        if laptop is None:
+            return
+        laptop.gpu.is_faulty, start = True, shared_time()
+        listed = await laptop.call("GET", "/instance")
+        for instance in listed.json["instances"] if listed.status == 200 else ():
+            reply = await _command(history, history.entry(rng), "POST", f"/instance/{instance['instance_id']}/check")
+            checked = {each["node_id"]: each for each in reply.json["nodes"]} if reply.status == 200 else {}
+            if devices := checked.get(laptop.node.node_id, {}).get("devices"):
+                history.require(all(each["fault"] for each in devices), "report", "the self-test misses a faulty GPU")
+        await trio.sleep(rng.choice(_SECONDS))
+        card = laptop.node.serving.this_node.own_card()
+        ready = {each.placement_id for each in card.seats if each.state == "ready"}
+        if history.is_calm(start, but=("faulty GPU",)):
+            avoiding = [
+                each for each in card.placements if each.placement_id in ready and card.avoids(each.model_digest)
+            ]
+            history.require(not avoiding, "report", f"a model runs on the GPU of {laptop.name}, which it avoids")
+        laptop.gpu.is_faulty, verdicts = False, laptop.gpu.verdicts(laptop.node.home)
+        for verdict in verdicts.all():
+            verdicts.forget(verdict)
+        await trio.sleep(3)  # the agent reads the verdicts again
+
+
+@action("owner", "PUT /pause", "DELETE /pause")
+async def _pause(history: RunHistory, rng: random.Random) -> None:
+    with history.taking(rng, "pause") as laptop:
+        if laptop and (await _command(history, laptop, "PUT", "/pause", {})).status == 200:
+            await trio.sleep(rng.choice(_SECONDS))
+            runners = history.household.fabric.runners_of(laptop.node.node_id)
+            history.require(not runners, "report", f"the paused {laptop.name} runs a model")
+            await _command(history, laptop, "DELETE", "/pause")
+
+
+@action("owner")
+async def _leave(history: RunHistory, rng: random.Random) -> None:
+    """End an agent with Ctrl-C, and start it again."""
+    with history.taking(rng, "leave") as laptop:
+        if laptop:
+            await history.household.quit(laptop)
+            await trio.sleep(rng.choice(_SECONDS))
+            await history.household.boot(laptop)
+
+
+@action("owner", "DELETE /members/{node:path}")
+async def _remove(history: RunHistory, rng: random.Random) -> None:
+    """Remove a laptop, which later joins again with the new code."""
+    if history.has_new_code:  # `tests/sim/membership` has removals that meet each other
+        return
+    household, is_now, was_calm = history.household, rng.random() < 0.3, history.is_calm(shared_time())
+    with history.taking(rng, "remove") as laptop:
+        others = [each for each in household.members if each is not laptop and each.is_up and not each.is_taken]
+        if laptop is None or (remover := one_of(rng, others)) is None:
+            return
+        history.has_new_code = history.has_shrunk = remover.is_taken = True
+        laptop.is_member, start = False, shared_time()
+        reply = await _command(history, remover, "DELETE", f"/members/{laptop.name}?now={str(is_now).lower()}")
+        assert reply.status == 200, reply.body
+        assert remover.node.roster is not None
+        code, remover.is_taken = remover.node.roster.roster.code, False
+        await trio.sleep(10)
+        if not is_now and was_calm and history.is_calm(start, but=("remove",)):
+            check_removed_laptop(history, laptop, start)
+        else:
+            history.lost_disks += 1
+        await household.quit(laptop)
+        await household.join(laptop, code, f"{laptop.name}b")
+
+
+@action("owner")
+async def _join_another_mesh(history: RunHistory, rng: random.Random) -> None:
+    household = history.household
+    if len(household.laptops) > household.count or history.has_new_code:
+        return
+    with history.taking(rng, "join another mesh") as laptop:
+        if laptop:
+            history.has_new_code = history.has_shrunk = True
+            history.lost_disks += 1
+            await household.quit(laptop)
+            household.join_code = OTHER_CODE
+            await household.start("club", laptop.node.home.with_name("club"))
+            await household.join(laptop, OTHER_CODE)
+
+
+@action("owner", "POST /keys", "DELETE /keys/{name}")
+async def _replace_key(history: RunHistory, rng: random.Random) -> None:
+    """Remove the first guest's key, which deletes that guest's data, and add a key for another."""
+    laptop = history.entry(rng)
+    if (key := history.key_names.pop("ann", None)) is None:
+        return
+    history.keys.remove(key)
+    with history.disturbing("remove a key"):
+        history.removed_keys.append(key)
+        if (await _command(history, laptop, "DELETE", "/keys/ann")).status == 200 and laptop.is_member:
+            history.deletions.append((key, shared_time(), shared_time()))
+        if (reply := await _command(history, laptop, "POST", "/keys", {"name": "cleo"})).status == 201:
+            await trio.sleep(3)
+            history.keys.append(reply.json["key"])
+
+
+@action("owner", "DELETE /cache")
+async def _clear_cache(history: RunHistory, rng: random.Random) -> None:
+    laptop, start = history.entry(rng), shared_time()
+    with history.disturbing("clear the cache"):
+        if (await _command(history, laptop, "DELETE", "/cache")).status == 200 and laptop.is_member:
+            history.deletions.append((None, start, shared_time()))
+
+
+@action("owner", "PUT /cache")
+async def _cache_off(history: RunHistory, rng: random.Random) -> None:
+    """Switch one laptop's cache off for a while, which deletes its copies."""
+    with history.taking(rng, "cache off") as laptop:
+        if laptop:
+            history.lost_disks += 1
+            await _command(history, laptop, "PUT", "/cache", {"enabled": False})
+            await trio.sleep(rng.choice(_SECONDS))
+            await _command(history, laptop, "PUT", "/cache", {"enabled": True})

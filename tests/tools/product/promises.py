@@ -1,0 +1,281 @@
+"""The promises of the manual, as checks of what clients and the owner have seen.
+
+| topic | promise |
+|---|---|
+| text | A response has the exact text, or an error that the manual names. In a calm mesh it has no error. |
+| rows | A row has one result. It fails only if it would fail in the healthy mesh, or its batch was cancelled. |
+| priority | The owner's request waits for less urgent work only briefly. Nothing evicts a pinned model. |
+| report | What a command has reported stays true until a later request, unless it has named the reason. |
+| share | No key exceeds its share, or reads another's data. |
+| mesh | Nothing reaches another mesh, and a removed laptop deletes the others' data. |
+| durability | Acknowledged data is there after the losses that the manual covers. |
+| deletion | Deleted data is not served, and is in no file. |
+| progress | All accepted work ends, and the mesh does not stand idle beside it. |
+| rest | No session, claim, lease or task is left, nothing has raised, and the mesh becomes dormant. |
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from collections import Counter
+from pathlib import Path
+from typing import Any, cast
+
+import trio
+
+from meshinfer.testing.clocks import shared_time
+from meshinfer.testing.guarantees import TYPED, agreement_violations, trace_violations
+from meshinfer.testing.witness import read_node
+from tests.tools.product.history import RECOVERY_SECONDS, ModelDemand, RunHistory, StoredObject
+from tests.tools.product.laptops import STORE_BYTES, HouseholdLaptop, HttpReply
+
+URGENT_SECONDS = 15.0
+"""How long a request may take to its first token beside less urgent work, including an eviction and a load."""
+BULKY_ROWS = 20
+"""The number of rows of a batch whose results exceed a key's share."""
+_TURN_SECONDS = 20.0
+_UNLOADED_SECONDS = 15.0
+_IDLE_SECONDS = 75.0
+"""How long the healthy mesh may compute nothing beside unfinished work. A batch's longest pause is 60 s."""
+_WORK_SECONDS = 900.0
+_REST_SECONDS = 150.0
+_AFTER_DISTURBANCE = TYPED | {
+    *("refused", "disconnected", "invalid_api_key", "previous_response_not_found", "context_length_exceeded")
+}
+_ENDED = ("completed", "incomplete", "failed", "cancelled", "expired")
+
+
+def loaded_models(history: RunHistory) -> set[str]:
+    members = {each.node.node_id for each in history.household.members}
+    seats = (each.seat for each in history.household.fabric.runners if each.node_id in members)
+    return {seat.placement.model_id for seat in seats if seat}
+
+
+def response_text(response: Any) -> str:
+    return "".join(part["text"] for item in response["output"] for part in item.get("content", ()))
+
+
+# --- during the run ---------------------------------------------------------------------------------
+
+
+def check_error(history: RunHistory, demand: ModelDemand, code: str, reply: HttpReply) -> None:
+    history.outcomes.append(f"request {code or 'answered'}")
+    history.note(f"a request for {min(demand.models)} ends: {f'{code} {reply.body[-400:]!r}' if code else 'answered'}")
+    if not code or code == "queue_full":
+        others = (each for each in history.demands if each is not demand)
+        keys = {each.key for each in others if each.span.overlaps(demand.span.start, demand.span.end)}
+        history.require(not code or keys, "text", "the only request found the queue full")
+        is_one_guests = len(keys) == 1 and keys.isdisjoint(("", demand.key))
+        history.require(not (code and is_one_guests), "share", "one guest has filled the queue")
+    elif history.is_calm(demand.span.start) and not history.has_shrunk and demand.key not in history.removed_keys:
+        is_lost = code == "previous_response_not_found" and history.disturbances
+        history.require(is_lost, "text", f"a request failed in a calm mesh: {reply.body[-400:]!r}")
+    else:
+        is_deleted = code == "not_found" and any("cache" in each.name for each in history.disturbances)
+        is_named = code in _AFTER_DISTURBANCE or is_deleted or (code == "not_found" and history.removed_keys)
+        history.require(is_named, "text", repr(reply.body[-400:]))
+
+
+def check_wait(history: RunHistory, demand: ModelDemand, answered_at: float) -> None:
+    """Check the owner's wait for a first token, if all other work was less urgent."""
+    start = demand.span.start
+    since = start - (
+        _TURN_SECONDS + 5 if demand.priority > 0 else 1
+    )  # more urgent work keeps its idle model for a turn
+    rivals = [each for each in history.demands if each is not demand and each.span.overlaps(since, answered_at)]
+    if not demand.key and history.is_calm(start) and all(each.priority > demand.priority for each in rivals):
+        history.outcomes += ["request overtook"] if rivals else []
+        seconds = answered_at - start
+        history.require(seconds < URGENT_SECONDS, "priority", f"a request waited {seconds:.0f} s for less urgent work")
+
+
+async def check_stays_unloaded(history: RunHistory, model: str, start: float, report: bytes) -> None:
+    await trio.sleep(1)
+    for _ in range(int(_UNLOADED_SECONDS)):
+        if model in loaded_models(history):
+            break
+        await trio.sleep(1)
+    else:
+        return history.outcomes.append("model stayed unloaded")
+    wanting = [each for each in history.demands if model in each.models and each.span.overlaps(start, math.inf)]
+    # A request is its client's own decision. So is a batch that is too new for the command to know.
+    if history.is_calm(start, but=("unload",)) and all(
+        each.batch_id and each.span.start < start - 2 for each in wanting
+    ):
+        is_named = any(each.batch_id.encode() in report for each in wanting)
+        history.require(is_named, "report", f"{model} is loaded again, but the command said only {report[:300]!r}")
+        history.outcomes.append("command named a batch")
+    return None
+
+
+def check_removed_laptop(history: RunHistory, laptop: HouseholdLaptop, removed_at: float) -> None:
+    others = (each for each in history.objects if each.laptop is not laptop and each.created.end < removed_at)
+    for canary in _found_in(laptop.node.home, [each.canary for each in others]):
+        history.require(False, "mesh", f"the removed {laptop.name} keeps {canary!r}")
+
+
+async def watch(history: RunHistory) -> None:
+    """Check the shares, and note when unattended work ends. Runs until cancelled."""
+    while True:
+        await trio.sleep(2)
+        for laptop in history.household.members:
+            store = cast("Any", laptop.node.serving.batches).store
+            held = Counter[str]()
+            for key_id in {each.header.client_key_id for each in store} - {""}:
+                parts = {
+                    digest: part
+                    for each in store
+                    if each.header.client_key_id == key_id
+                    for digest, part in each.journal.parts.items()
+                }
+                held[key_id] = sum(part.size_bytes for part in parts.values())
+            most = max(held.values(), default=0)
+            history.require(most <= 0.6 * STORE_BYTES, "share", f"a key holds {most} bytes on {laptop.name}")
+            for stored in history.objects:
+                request_id = stored.object_id[-32:]
+                copy = store.get(request_id) or cast("Any", laptop.node.serving.detached).store.get(request_id)
+                if stored.demand and copy and copy.journal.is_ended and history.is_calm(shared_time()):
+                    stored.demand.span.end = min(stored.demand.span.end, shared_time())
+
+
+# --- after the faults have ended --------------------------------------------------------------------
+
+
+async def check_work_ends(history: RunHistory) -> None:
+    """Wait for all batches and background responses."""
+    began, rng, progress = shared_time(), random.Random(0), None
+    changed_at = began
+    while running := [(each, state) for each in history.objects if (state := await _running(history, each, rng))]:
+        counts = [(each.path, state.get("request_counts")) for each, state in running]
+        if progress != (progress := counts):
+            changed_at = shared_time()
+        idle_seconds = shared_time() - max(changed_at, history.household.last_step_at)
+        for stored, state in running:
+            # A mesh that has lost a laptop may never run the model again, and a key's results wait for its share.
+            is_hopeless = history.household.count > len(history.household.members) or _is_bulky(stored)
+            if is_hopeless and state.get("waiting_for") and idle_seconds > 5:
+                history.outcomes.append("batch waited with a reason")
+                stored.may_be_cancelled = True
+                await history.entry(rng).call("POST", f"{stored.path}/cancel", key=stored.key)
+        if idle_seconds > _IDLE_SECONDS or shared_time() > began + _WORK_SECONDS:
+            what = f"nothing was computed for {idle_seconds:.0f} s beside {running[0][1]}"
+            return history.require(False, "progress", what)
+        await trio.sleep(3)
+    return None
+
+
+def _is_bulky(stored: StoredObject) -> bool:
+    return stored.kind == "batch" and len(cast("Any", stored.expected)) == BULKY_ROWS
+
+
+async def _running(history: RunHistory, stored: StoredObject, rng: random.Random) -> Any:
+    """The state of a batch or a background response that has not ended."""
+    reply = await history.entry(rng).call("GET", stored.path) if stored.demand else HttpReply()
+    return reply.json if reply.status == 200 and reply.json["status"] not in _ENDED else None
+
+
+async def check_objects(history: RunHistory) -> None:
+    """Read everything that was stored, and search the homes for what was deleted."""
+    gone = [*history.dropped_canaries]
+    for index, stored in enumerate(history.objects):
+        laptop = history.entry(random.Random(index))
+        reply = await laptop.call("GET", stored.path + "/content" * (stored.kind == "file"))
+        if _is_deleted(history, stored):
+            history.require(reply.status == 404, "deletion", f"the deleted {stored.path} gets {reply.status}")
+            history.outcomes.append("deletion checked")
+            gone.append(stored.canary)
+        elif reply.status != 200:
+            history.require(_may_be_lost(history, stored), "durability", f"{stored.path} gets {reply.body[:300]!r}")
+        elif stored.kind == "file":
+            history.require(reply.body == stored.expected, "durability", f"{stored.path} has changed")
+        elif stored.kind == "batch":
+            await _check_rows(history, stored, laptop, reply.json)
+        else:
+            _check_response(history, stored, reply.json)
+    for laptop in history.household.members:
+        for canary in _found_in(laptop.node.home, gone):
+            history.require(False, "deletion", f"{laptop.name} keeps {canary!r}")
+    for laptop in history.household.laptops[history.household.count :]:
+        listed = [
+            each for path in ("/v1/files", "/v1/batches") for each in (await laptop.call("GET", path)).json["data"]
+        ]
+        found = listed or _found_in(laptop.node.home, [each.canary for each in history.objects])
+        history.require(not found, "mesh", f"a laptop of another mesh has {found}")
+        history.outcomes.append("other mesh checked")
+
+
+def _is_deleted(history: RunHistory, stored: StoredObject) -> bool:
+    """Whether a deletion must have reached the object. One that a departed laptop took may have gone with it."""
+    by_rule = (key == stored.key or (key is None and stored.created.end < start) for key, start, _ in history.deletions)
+    is_running_response = stored.kind == "response" and stored.demand and stored.key not in history.removed_keys
+    return not history.has_shrunk and (stored.deleted_at < math.inf or (any(by_rule) and not is_running_response))
+
+
+def _may_be_lost(history: RunHistory, stored: StoredObject) -> bool:
+    since = [each.name for each in history.disturbances if each.end > stored.created.start - RECOVERY_SECONDS]
+    if stored.may_be_gone or stored.key in history.removed_keys or "clear the cache" in since:
+        return True
+    if stored.kind == "response":  # it is only in memory
+        return bool(since)
+    had_two_copies = history.is_calm(stored.created.start, stored.created.end)
+    return history.lost_disks > had_two_copies or (history.has_shrunk and not had_two_copies)
+
+
+def _check_response(history: RunHistory, stored: StoredObject, response: Any) -> None:
+    text, expected = response_text(response).strip(), str(stored.expected).strip()
+    if response["status"] in ("completed", "incomplete"):
+        history.require(text == expected, "text", f"{stored.path} has {text!r} instead of {expected!r}")
+    elif history.is_calm(stored.created.start) and not (stored.may_be_cancelled or history.has_shrunk):
+        is_busy = (
+            response["error"] and response["error"]["reason"] == "" and "in flight" in response["error"]["message"]
+        )
+        history.require(is_busy, "text", f"{stored.path} has ended in a calm mesh: {response['error']}")
+
+
+async def _check_rows(history: RunHistory, stored: StoredObject, laptop: HouseholdLaptop, batch: Any) -> None:
+    expected = cast("dict[str, str | None]", stored.expected)
+    files = [batch[name] for name in ("output_file_id", "error_file_id") if batch[name]]
+    replies = [await laptop.call("GET", f"/v1/files/{each}/content") for each in files]
+    rows = [json.loads(line) for reply in replies for line in reply.body.splitlines()]
+    is_whole = sorted(each.get("custom_id", "") for each in rows) == sorted(expected)
+    history.require(is_whole, "rows", f"{len(rows)} results for {len(expected)} rows: {batch}")
+    for row in rows if is_whole else ():
+        text, response = expected[row["custom_id"]], row["response"]
+        if response and response["status_code"] == 200:
+            history.require(response["body"]["choices"][0]["text"] == text, "rows", f"a wrong result: {row}")
+            history.outcomes.append("row answered")
+        elif response or not stored.may_be_cancelled:
+            history.require(text is None or history.has_shrunk, "rows", f"a row has failed: {row}")
+            history.outcomes.append("row failed")
+
+
+async def check_rest(history: RunHistory) -> None:
+    household = history.household
+
+    def left() -> list[str]:
+        readings = [read_node(household, each.node) for each in household.members]
+        found = trace_violations((), readings) + agreement_violations(readings)
+        for laptop in household.members:
+            card = laptop.node.serving.this_node.own_card()
+            found += [f"{laptop.name} claims {card.claims}"] if card.awaited or card.claims else []
+            found += [f"{laptop.name} has a lease"] if any(each.state == "leased" for each in card.seats) else []
+            found += [f"{laptop.name} still serves a request"] if laptop.node.tasks("HTTP request") else []
+            # An extra instance keeps the mesh awake until it is freed.
+            has_extra = len({each.placement.model_id for each in laptop.node.instances()}) < len(
+                laptop.node.instances()
+            )
+            found += [] if card.is_dormant or has_extra else [f"{laptop.name} is not dormant"]
+        return found
+
+    with trio.move_on_after(_REST_SECONDS):
+        while left():  # noqa: ASYNC110 - there is no event for all this
+            await trio.sleep(1)
+    for what in left() + [f"a handler failed: {each!r}" for each in household.network.failures]:
+        history.require(False, "rest", what)
+
+
+def _found_in(home: Path, canaries: list[bytes]) -> list[bytes]:
+    contents = [path.read_bytes() for path in home.rglob("*") if path.is_file()]
+    return [canary for canary in canaries if canary and any(canary in content for content in contents)]
